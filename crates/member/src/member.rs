@@ -347,9 +347,14 @@ impl Process {
                 buffers: coracle_network::ServiceBuffers::new(self.nodes.budgets.spare_memory()),
                 traffic: Arc::clone(&self.traffic),
                 tracer: self.tracer.clone(),
+                lookup_threads: coracle_network::dialer::lookup_threads(&self.nodes.budgets),
                 scaler: Scaler::default(),
                 #[cfg(feature = "daemon")]
-                upstream: Upstream::new(self.settings.dns_upstreams.clone(), service_range),
+                upstream: Upstream::new(
+                    self.settings.dns_upstreams.clone(),
+                    service_range,
+                    &self.nodes.budgets,
+                ),
                 shutdown: replica.shutdown.clone(),
             }),
             databases: Databases::new(api, nodes),

@@ -34,6 +34,7 @@ mod guests;
 mod handover;
 mod host;
 mod join;
+mod lookups;
 mod names;
 mod outside;
 #[cfg_attr(
@@ -58,6 +59,9 @@ pub use guests::{datagrams_from_pod, resolve};
 use handover::ServiceStream;
 pub use host::dial_from_host;
 pub(crate) use join::join_service;
+pub use lookups::lookup_threads;
+#[cfg(feature = "daemon")]
+pub(crate) use lookups::owner_at;
 use names::Name;
 pub(crate) use outside::{OutsideError, dial_host, dial_outside, outside_host};
 #[cfg(target_os = "linux")]

@@ -10,6 +10,7 @@ use coracle_api::cluster::overflow::{self, Overflow};
 use coracle_api::{Request, Response, Uid};
 use coracle_base::{Now, Rng};
 use coracle_os::watch;
+use coracle_runtime::budget::Budget;
 use coracle_runtime::{Connecting, Runtime};
 use coracle_store::View;
 use coracle_telemetry::Tracer;
@@ -58,6 +59,8 @@ pub struct DataPlane {
     pub tracer: Option<Arc<dyn Tracer>>,
     /// The memory of proxied connections and responses.
     pub buffers: ServiceBuffers,
+    /// The threads that wait for the machine's resolver.
+    pub lookup_threads: Budget,
     /// The held connections, and the Deployments that they start.
     pub scaler: Scaler,
     /// The resolvers for names outside the cluster.

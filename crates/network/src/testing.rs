@@ -9,6 +9,7 @@ use coracle_api::{
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_os::watch;
 pub(crate) use coracle_outbound::provider;
+use coracle_runtime::budget::Budgets;
 use coracle_runtime::{Connecting, Runtime};
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
@@ -154,11 +155,12 @@ pub(crate) fn plane(
         balancer: crate::dialer::Balancer::default(),
         addresses: crate::dialer::Addresses::default(),
         buffers: crate::ServiceBuffers::default(),
+        lookup_threads: crate::dialer::lookup_threads(&Budgets::default()),
         traffic: Arc::default(),
         tracer: None,
         scaler: crate::scale_to_zero::Scaler::default(),
         #[cfg(feature = "daemon")]
-        upstream: crate::dns::Upstream::new(Vec::new(), range(43)),
+        upstream: crate::dns::Upstream::new(Vec::new(), range(43), &Budgets::default()),
         shutdown: tokio_util::sync::CancellationToken::new(),
     })
 }

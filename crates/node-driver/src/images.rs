@@ -253,7 +253,7 @@ mod wasm {
         }
 
         /// The runtime of a node of this process.
-        fn of_node(&self, node: &str) -> Option<Arc<WasmRuntime>> {
+        pub fn of_node(&self, node: &str) -> Option<Arc<WasmRuntime>> {
             self.runtimes.read().get(node).cloned()
         }
 

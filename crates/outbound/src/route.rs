@@ -83,17 +83,30 @@ impl Route {
         scheme: Scheme,
         scope: AddressScope,
     ) -> BoxFuture<'_, Result<Self, ConnectError>> {
+        Self::resolve_by(Box::pin(lookup(host, port)), host, port, scheme, scope)
+    }
+
+    /// Like [`Self::resolve`], for a caller that makes the [`lookup`] itself.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`Self::resolve`].
+    pub fn resolve_by<'a>(
+        lookup: BoxFuture<'a, Vec<SocketAddr>>,
+        host: &'a str,
+        port: u16,
+        scheme: Scheme,
+        scope: AddressScope,
+    ) -> BoxFuture<'a, Result<Self, ConnectError>> {
+        let proxies = Proxies::from_env();
         Box::pin(Self::resolve_with(
-            Proxies::from_env(),
-            host,
-            port,
-            scheme,
-            scope,
+            proxies, lookup, host, port, scheme, scope,
         ))
     }
 
     pub(crate) async fn resolve_with(
         proxies: &Proxies,
+        lookup: BoxFuture<'_, Vec<SocketAddr>>,
         host: &str,
         port: u16,
         scheme: Scheme,
@@ -101,10 +114,10 @@ impl Route {
     ) -> Result<Self, ConnectError> {
         let mut proxy = proxies.select(scheme, host);
         let found = match proxy {
-            Some(_) => timeout(PROXIED_LOOKUP_TIMEOUT, lookup(host, port))
+            Some(_) => timeout(PROXIED_LOOKUP_TIMEOUT, lookup)
                 .await
                 .unwrap_or_default(),
-            None => lookup(host, port).await,
+            None => lookup.await,
         };
         // Bypass the proxy, which would take such an address to mean its own machine.
         if found.iter().any(|address| is_restricted(address.ip())) {
@@ -266,7 +279,8 @@ mod tests {
         host: &str,
         scope: AddressScope,
     ) -> Result<Route, ConnectError> {
-        Route::resolve_with(proxies, host, 443, Scheme::Https, scope).await
+        let lookup = Box::pin(lookup(host, 443));
+        Route::resolve_with(proxies, lookup, host, 443, Scheme::Https, scope).await
     }
 
     #[tokio::test]

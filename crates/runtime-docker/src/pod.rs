@@ -12,6 +12,7 @@ use bollard::query_parameters::{
     ListVolumesOptions, RemoveVolumeOptions, StartContainerOptions,
 };
 use coracle_api::Uid;
+use coracle_runtime::budget::Owner;
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, FsGroupChangePolicy, RuntimeCommand, RuntimeError,
     RuntimeEvent, Sandbox, VolumeSource,
@@ -41,6 +42,8 @@ const PROTECTION_RETRY: Duration = Duration::from_mins(5);
 pub(crate) struct PodWorker {
     shared: Arc<Shared>,
     uid: Uid,
+    /// The runtime itself, until a sandbox names the pod.
+    owner: Owner,
     sandbox: Option<Sandbox>,
     /// The subpaths of replicated volumes, for each container that has not started yet.
     pinned: BTreeMap<ContainerId, Vec<coracle_fuse::Pinned>>,
@@ -49,6 +52,7 @@ pub(crate) struct PodWorker {
 impl PodWorker {
     pub(crate) fn new(shared: Arc<Shared>, uid: Uid) -> Self {
         Self {
+            owner: shared.owner.clone(),
             shared,
             uid,
             sandbox: None,
@@ -59,6 +63,14 @@ impl PodWorker {
     /// Returns whether the pod has no sandbox, so that the worker can exit.
     pub(crate) fn is_gone(&self) -> bool {
         self.sandbox.is_none()
+    }
+
+    /// Works on the pod's files, which may block forever.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, DockerError> + Send + 'static,
+    ) -> Result<T, DockerError> {
+        blocking(self.shared.file_threads.charged(&self.owner, work).await).await
     }
 
     /// Executes a command other than creating the sandbox.
@@ -111,13 +123,17 @@ impl PodWorker {
         sandbox: Sandbox,
         queue: &mut mpsc::UnboundedReceiver<RuntimeCommand>,
     ) -> Option<RuntimeCommand> {
-        let provisioner = Self::new(Arc::clone(&self.shared), self.uid.clone());
+        self.owner = Owner::pod(&sandbox.namespace, &sandbox.name);
+        let provisioner = Self {
+            owner: self.owner.clone(),
+            ..Self::new(Arc::clone(&self.shared), self.uid.clone())
+        };
         let owned_sandbox = sandbox.clone();
         let mut provisioning =
             tokio::spawn(async move { provisioner.provision_sandbox(&owned_sandbox).await });
         let owned_sandbox = sandbox.clone();
         let directory = match self.shared.pod_dir(&self.uid) {
-            Ok(dir) => blocking(move || Ok(dir.create(&owned_sandbox)?)).await,
+            Ok(dir) => self.blocking(move || Ok(dir.create(&owned_sandbox)?)).await,
             Err(error) => Err(error.into()),
         };
         self.sandbox = Some(sandbox);
@@ -145,7 +161,7 @@ impl PodWorker {
 
     async fn provision_sandbox(&self, sandbox: &Sandbox) -> Result<(), DockerError> {
         let docker = self.shared.engine.wait_for_client().await?;
-        let _permit = self.shared.start_permit(&self.uid).await?;
+        let _permit = self.shared.start_permit(&self.uid, &self.owner).await?;
         let id = if self.shared.touch(&self.uid) {
             self.remove_untracked(&docker).await?;
             self.ensure_sandbox(&docker, sandbox).await?
@@ -355,6 +371,7 @@ impl PodWorker {
         self.pinned.clear();
         self.shared.forget_pod(&self.uid);
         cgroup::remove([self.uid.clone()]).await;
+        let _thread = self.shared.file_threads.lasting_slot(&self.owner).await;
         if let Ok(dir) = self.shared.pod_dir(&self.uid)
             && let Err(error) = machine::remove(&docker, &self.shared.options.cluster, dir.0).await
         {
@@ -415,6 +432,7 @@ impl PodWorker {
                 Box::pin(image::create(
                     &self.shared,
                     &self.uid,
+                    &self.owner,
                     volume,
                     &reference,
                     policy,
@@ -441,7 +459,7 @@ impl PodWorker {
                     }
                     Ok(mounted)
                 };
-                Backing::Replicated(blocking(move || Ok(mount()?)).await?)
+                Backing::Replicated(self.blocking(move || Ok(mount()?)).await?)
             }
             source => {
                 let dir = self.shared.pod_dir(&self.uid)?;
@@ -455,8 +473,9 @@ impl PodWorker {
                 } else {
                     None
                 };
-                let backing =
-                    blocking(move || Ok(dir.write_volume(&name, &source, group)?)).await?;
+                let backing = self
+                    .blocking(move || Ok(dir.write_volume(&name, &source, group)?))
+                    .await?;
                 // Skip this if the pod already has containers, so that a node restart does not
                 // reset the modes that they have set.
                 if let (Backing::Host(host), Some(group), Some(policy)) = (&backing, group, policy)
@@ -477,11 +496,14 @@ impl PodWorker {
         group: u32,
         policy: FsGroupChangePolicy,
     ) -> Result<(), DockerError> {
-        let Some(directory) = blocking(move || Ok(host.for_group(group, policy)?)).await? else {
+        let Some(directory) = self
+            .blocking(move || Ok(host.for_group(group, policy)?))
+            .await?
+        else {
             return Ok(());
         };
         let docker = self.shared.engine.wait_for_client().await?;
-        let _permit = self.shared.start_permit(&self.uid).await?;
+        let _permit = self.shared.start_permit(&self.uid, &self.owner).await?;
         // Carry on like the kubelet does, because some file systems have no owners.
         if let Err(error) =
             machine::apply_fs_group(&docker, &self.shared.options.cluster, &directory, group).await
@@ -508,7 +530,10 @@ impl PodWorker {
             Some(parent) if !owned_dir.exists() => std::fs::create_dir_all(parent).map(|()| false),
             _ => Ok(true),
         };
-        if blocking(move || Ok(check_exists().map_err(VolumeError::Create)?)).await? {
+        if self
+            .blocking(move || Ok(check_exists().map_err(VolumeError::Create)?))
+            .await?
+        {
             return Ok(());
         }
         let docker = self.shared.engine.wait_for_client().await?;
@@ -538,7 +563,7 @@ impl PodWorker {
             .map_err(create_error)?;
         let _permit = self
             .shared
-            .start_permit(&self.uid)
+            .start_permit(&self.uid, &self.owner)
             .await
             .map_err(create_error)?;
         let sandbox_id = self
@@ -553,7 +578,7 @@ impl PodWorker {
             .map_err(create_error)?;
         let owned_spec = spec.clone();
         let host_pid = sandbox.namespaces.host_pid;
-        let checked = blocking(move || {
+        let checked = self.blocking(move || {
             Ok((
                 crate::volume::protected::masks(&owned_spec, &mut volumes, host_pid),
                 volumes,
@@ -574,19 +599,21 @@ impl PodWorker {
         if mounts_replicated {
             let owned_spec = spec.clone();
             let volumes = volumes.clone();
-            let pinning = blocking(move || Ok(replicated::pin_sub_paths(&owned_spec, &volumes)));
+            let pinning =
+                self.blocking(move || Ok(replicated::pin_sub_paths(&owned_spec, &volumes)));
             pinned = pinning.await.map_err(create_error)??;
         }
         let owned_spec = spec.clone();
-        let mut mounts = blocking(move || {
-            Ok(dir.prepare(
-                &owned_spec,
-                |name| volumes.get(name).cloned(),
-                pins.as_ref(),
-            ))
-        })
-        .await
-        .map_err(create_error)??;
+        let mut mounts = self
+            .blocking(move || {
+                Ok(dir.prepare(
+                    &owned_spec,
+                    |name| volumes.get(name).cloned(),
+                    pins.as_ref(),
+                ))
+            })
+            .await
+            .map_err(create_error)??;
         mounts.extend(masks);
         let image_user = match spec.security.group {
             Some(_) => images::user(&docker, &spec.image)
@@ -653,7 +680,7 @@ impl PodWorker {
             return failed(format!("container {id} is not there to be started"));
         };
         let (_permit, docker) = match (
-            self.shared.start_permit(&self.uid).await,
+            self.shared.start_permit(&self.uid, &self.owner).await,
             self.shared.engine.client(),
         ) {
             (Ok(permit), Ok(docker)) => (permit, docker),
@@ -727,8 +754,9 @@ impl PodWorker {
         if let Ok(dir) = self.shared.pod_dir(&id.pod) {
             let container = id.container.clone();
             let instance = id.instance;
-            let _ = tokio::task::spawn_blocking(move || dir.remove_container(&container, instance))
-                .await;
+            let remove = move || dir.remove_container(&container, instance);
+            let remove = self.shared.file_threads.charged(&self.owner, remove).await;
+            let _ = tokio::task::spawn_blocking(remove).await;
         }
         self.shared.emit(RuntimeEvent::ContainerRemoved { id });
     }

@@ -34,13 +34,13 @@ use crate::error::DockerError;
 use crate::images::{self, DockerImage};
 use crate::options::DockerOptions;
 use crate::pod::PodWorker;
-use crate::shared::{CHANGE_PERMITS, Shared, State, Tracked, lost};
+use crate::shared::{CHANGE_PERMITS, FILE_THREADS_MAX, Shared, State, Tracked, lost};
 use crate::{datagrams, inside, labels, machine, network, sweep, volume, watch as watcher};
 
 /// The number of async worker threads. A few are enough, because the Engine does the real work.
 const THREADS: usize = 2;
-/// The maximum number of threads for file I/O.
-const BLOCKING_THREADS_MAX: usize = 16;
+/// The maximum number of blocking threads beyond those for the files of pods.
+const OWN_THREADS_MAX: usize = 16;
 /// How long a connection to a pod may take to open.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the agent waits for the list of existing containers.
@@ -95,7 +95,7 @@ impl DockerRuntime {
         volume::private_dir(&state_dir)?;
         let threads = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(THREADS)
-            .max_blocking_threads(BLOCKING_THREADS_MAX)
+            .max_blocking_threads(OWN_THREADS_MAX + FILE_THREADS_MAX as usize)
             .thread_name("coracle-docker")
             .enable_all()
             .build()?;
@@ -182,7 +182,7 @@ impl DockerRuntime {
     /// Stops and removes all of the node's containers, along with its volumes and its bridge.
     /// Containers get three seconds to exit.
     async fn remove_everything(&self) {
-        self.shared.starts.close();
+        self.shared.owner.end();
         let Ok(docker) = self.shared.engine.client() else {
             return self.shared.changes.close();
         };
@@ -635,10 +635,10 @@ impl Runtime for DockerRuntime {
             }
             RuntimeCommand::MeasureStorage(pod) => self.spawn(async move {
                 let dir = shared.pod_dir(&pod);
-                let measured = tokio::task::spawn_blocking(move || {
-                    dir.map(|dir| dir.used()).unwrap_or_default()
-                })
-                .await;
+                let measure = move || dir.map(|dir| dir.used()).unwrap_or_default();
+                // A namespace must not escape eviction by using up its own threads.
+                let measure = shared.file_threads.charged(&shared.owner, measure).await;
+                let measured = tokio::task::spawn_blocking(measure).await;
                 let containers = stats::written(&shared, &pod).await;
                 let used = StorageUsage {
                     containers,
@@ -739,13 +739,14 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     use coracle_runtime::Sandbox;
+    use coracle_runtime::budget::Owner;
     use futures_util::FutureExt as _;
 
     use super::*;
     use crate::fake_engine::{FakeEngine, FakeHost};
 
     #[tokio::test]
-    async fn the_ninth_start_waits_and_ends_when_its_pod_is_removed() {
+    async fn the_ninth_start_of_a_namespace_waits_alone_and_ends_when_its_pod_is_removed() {
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let shared = Arc::new(Shared::new(
             options,
@@ -753,12 +754,20 @@ mod tests {
             Arc::new(FakeHost::default()),
         ));
         let pod = Uid::from("uid");
+        let owner = Owner::pod("lab", "web");
         let mut others = Vec::new();
-        while let Some(permit) = shared.start_permit(&"other".into()).now_or_never() {
+        while let Some(permit) = shared.start_permit(&"other".into(), &owner).now_or_never() {
             others.push(permit.unwrap());
         }
-        let mut waiting = std::pin::pin!(shared.start_permit(&pod));
+        let mut waiting = std::pin::pin!(shared.start_permit(&pod, &owner));
         assert!(others.len() == 8 && waiting.as_mut().now_or_never().is_none());
+        let neighbor = Owner::pod("shop", "web");
+        assert!(
+            shared
+                .start_permit(&pod, &neighbor)
+                .now_or_never()
+                .is_some()
+        );
         let shared = Arc::clone(&shared);
         let looked = watch::channel(true).1;
         let runtime = DockerRuntime {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use coracle_api::Uid;
+use coracle_runtime::budget::{Budget, Guard, Owner, Resource, limit_with_share};
 use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeEvent, RuntimeHost};
 use coracle_sandbox::pod_files::{PathError, one_component};
 use parking_lot::Mutex;
@@ -81,9 +82,14 @@ struct KnownSandbox {
 
 /// More permits than a node has pods, so that only shutdown ever waits for them.
 pub(crate) const CHANGE_PERMITS: u32 = 1 << 24;
-/// The maximum number of containers that the Engine creates or starts concurrently. With a hundred,
-/// it stops responding for minutes.
-const STARTS_MAX: usize = 8;
+/// The maximum number of a namespace's containers that the Engine creates or starts concurrently.
+/// With a hundred, it stops responding for minutes.
+const STARTS_MAX: u64 = 8;
+/// The threads on which the node prepares, measures and removes the files of pods.
+pub(crate) const FILE_THREADS_MAX: u64 = 32;
+
+const STARTS: Resource = Resource::counted("container start slots");
+const FILE_THREADS: Resource = Resource::counted("file threads for containers");
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -119,7 +125,10 @@ pub(crate) struct Shared {
     /// A task holds one of these [`CHANGE_PERMITS`] while it changes a pod in the Engine. Shutdown
     /// closes the semaphore.
     pub(crate) changes: tokio::sync::Semaphore,
-    pub(crate) starts: tokio::sync::Semaphore,
+    starts: Budget,
+    pub(crate) file_threads: Budget,
+    /// The owner of work for no particular pod. It ends when the node stops.
+    pub(crate) owner: Owner,
     /// The pods whose removal is queued behind their other commands.
     pub(crate) removed: watch::Sender<BTreeSet<Uid>>,
 }
@@ -130,6 +139,7 @@ impl Shared {
         state_dir: PathBuf,
         host: Arc<dyn RuntimeHost>,
     ) -> Self {
+        let budgets = host.budgets();
         Self {
             engine: Engine::new(options.socket.clone()),
             fetched: Fetched::read(&state_dir),
@@ -148,7 +158,9 @@ impl Shared {
             protection_known: tokio::sync::Mutex::default(),
             network_ready: tokio::sync::Mutex::new(false),
             changes: tokio::sync::Semaphore::new(CHANGE_PERMITS as usize),
-            starts: tokio::sync::Semaphore::new(STARTS_MAX),
+            starts: budgets.part(STARTS, limit_with_share(STARTS_MAX)),
+            file_threads: budgets.part(FILE_THREADS, FILE_THREADS_MAX),
+            owner: Owner::new("runtime", "", "docker"),
             removed: watch::Sender::default(),
         }
     }
@@ -158,11 +170,13 @@ impl Shared {
     pub(crate) async fn start_permit(
         &self,
         pod: &Uid,
-    ) -> Result<tokio::sync::SemaphorePermit<'_>, DockerError> {
+        owner: &Owner,
+    ) -> Result<Guard, DockerError> {
         let mut removed = self.removed.subscribe();
         tokio::select! {
             biased;
-            permit = self.starts.acquire() => permit.map_err(|_| DockerError::Stopping),
+            _ = self.owner.ended() => Err(DockerError::Stopping),
+            permit = self.starts.lasting_slot(owner) => Ok(permit),
             _ = removed.wait_for(|pods| pods.contains(pod)) => Err(DockerError::PodDeleted),
         }
     }

@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 
 use coracle_os::task::spawn_blocking;
 use coracle_os::watch;
+use coracle_runtime::budget::Guard;
 use coracle_runtime::{
     ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, RuntimeEvent, Terminal as TerminalSpec,
 };
 use http::Response;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use wasmtime::component::Accessor;
 use wasmtime::{Store, Trap};
 use wasmtime_wasi_http::WasiBody;
@@ -367,11 +368,12 @@ impl Container {
     /// Waits for a stack's symbols, unless the container is killed.
     async fn symbols(&self, shared: &Shared, stack: Stack) -> Arc<Symbols> {
         let compiler = Arc::clone(&shared.compiler);
+        let owner = self.account.memory.owner();
         let read_binary = move |digest: &str| compiler.binary(digest).ok();
         tokio::select! {
             biased;
             _ = termination_requested(self, TerminationRequest::Kill) => Arc::default(),
-            symbols = shared.symbolizer.symbols(stack, read_binary) => symbols.unwrap_or_default(),
+            symbols = shared.symbolizer.symbols(owner, stack, read_binary) => symbols.unwrap_or_default(),
         }
     }
 
@@ -429,7 +431,7 @@ pub(crate) async fn termination_requested(
 pub(crate) async fn run(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Guard>,
 ) -> Exit {
     let termination = container.environment.platform.termination.clone();
     container
@@ -455,7 +457,9 @@ pub(crate) async fn run(
         exit = exit::out_of_memory(cause);
     }
     let path = container.termination_message.clone();
-    let left = spawn_blocking(move || volume::termination_message(&path))
+    let owner = container.account.memory.owner();
+    let read = move || volume::termination_message(&path);
+    let left = spawn_blocking(shared.file_threads.charged(owner, read).await)
         .await
         .ok()
         .flatten();
@@ -469,7 +473,7 @@ pub(crate) async fn run(
 async fn command_or_service(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Guard>,
 ) -> Exit {
     if container.program().code().handler().is_none() {
         return command(shared, container, permit).await;
@@ -495,7 +499,7 @@ async fn command_or_service(
 async fn start_service(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Guard>,
 ) -> Result<Option<Derived>, Exit> {
     let snapshot = match &container.initializer {
         Some(initializer) => Some(initializer.run(shared, container).await?),
@@ -516,11 +520,7 @@ async fn start_service(
 }
 
 /// Runs a command, or a service's startup code if it has any.
-async fn command(
-    shared: &Arc<Shared>,
-    container: &Arc<Container>,
-    permit: Option<OwnedSemaphorePermit>,
-) -> Exit {
+async fn command(shared: &Arc<Shared>, container: &Arc<Container>, permit: Option<Guard>) -> Exit {
     let code = container.program().code();
     let entry = match code.entry() {
         Ok(Some(entry)) => entry,

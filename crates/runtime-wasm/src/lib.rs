@@ -68,6 +68,7 @@ pub use error::Error;
 pub use http::application::{Application, ApplicationFormat, ApplicationSource, Component};
 pub use http::router::{Route, Router, SocketUse};
 pub use http::trigger::{InstanceCall, Trigger, TriggerHost};
+pub use memory::permits::InstanceShortage;
 pub use memory::{ContainerMemory, Held, HoldError, NodeMemory};
 #[cfg(feature = "diagnostics")]
 pub use observe::profile::ProfileError;

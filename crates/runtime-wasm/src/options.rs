@@ -68,8 +68,9 @@ pub struct WasmOptions {
     /// default is one per core.
     pub guest_threads: usize,
     /// The maximum number of concurrent instances, from 1 to 10,000. Each command counts as one, as
-    /// does each open request of a service. One service may use at most half. Each instance
-    /// reserves 4 GiB of address space, but only touched pages take memory.
+    /// does each open request of a service. One service may use at most half, and one namespace
+    /// three quarters. Each instance reserves 4 GiB of address space, but only touched pages take
+    /// memory.
     pub max_instances: u32,
     /// The size of a guest's call stack in bytes, from 256 KiB to 256 MiB. The default is 4 MiB.
     /// Only touched pages take memory.

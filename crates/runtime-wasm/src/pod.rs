@@ -145,19 +145,27 @@ impl PodWorker {
         self.shared.host.event(event);
     }
 
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, PodError> + Send + 'static,
+    ) -> Result<T, PodError> {
+        blocking(&self.shared, self.owner(), work).await
+    }
+
     fn dir(&self) -> Result<PodDir, PodError> {
         let parent = self.shared.pods_dir.as_ref().ok_or(PodError::NoDisk)?;
         Ok(PodDir(parent.join(one_component(self.uid.as_str())?)))
     }
 
     async fn create_sandbox(&mut self, sandbox: Sandbox) {
+        let owner = Owner::pod(&sandbox.namespace, &sandbox.name);
         let result = match self.dir() {
             _ if open_files::are_scarce() => Err(PodError::TooManyOpenFiles),
             // A pod that is denied files needs no directory.
             Err(PodError::NoDisk) => Ok(()),
             Ok(dir) => {
                 let is_new = self.is_gone();
-                blocking(move || {
+                blocking(&self.shared, &owner, move || {
                     // Remove any root directories left from before a restart of the node. Their
                     // guests are gone, so nothing would account for their disk usage.
                     let cleared = if is_new { dir.remove_roots() } else { Ok(()) };
@@ -171,7 +179,7 @@ impl PodWorker {
         };
         if result.is_ok() {
             if self.sandbox.is_none() {
-                self.account = PodAccount::new(Owner::pod(&sandbox.namespace, &sandbox.name));
+                self.account = PodAccount::new(owner);
                 self.node_files.open = open_files::OpenFiles::new(self.owner().clone());
             }
             self.shared
@@ -214,7 +222,10 @@ impl PodWorker {
             if let Some(disk) = &self.shared.virtual_disk {
                 disk.forget(&path);
             }
-            if let Err(error) = blocking(move || dir.remove().map_err(PodError::Io)).await {
+            if let Err(error) = self
+                .blocking(move || dir.remove().map_err(PodError::Io))
+                .await
+            {
                 tracing::warn!(path = %path.display(), %error, "cannot remove a pod's directory");
             }
         }
@@ -261,7 +272,7 @@ impl PodWorker {
                     ..
                 } => {
                     let volumes = self.shared.volumes.clone();
-                    let mounting = blocking(move || {
+                    let mounting = self.blocking(move || {
                         dir.mount_replicated(volumes.as_deref(), &handle, epoch)
                             .map_err(PodError::Volume)
                     });
@@ -270,7 +281,8 @@ impl PodWorker {
                     })
                 }
                 source => {
-                    blocking(move || write_counted_volume(&dir, &name, &source, &usage)).await
+                    self.blocking(move || write_counted_volume(&dir, &name, &source, &usage))
+                        .await
                 }
             },
             (None, _) => Err(PodError::NoSandbox),
@@ -292,7 +304,7 @@ impl PodWorker {
             .ok()
             .and_then(|name| shared.images.find(&name));
         let image = image.ok_or_else(|| PodError::ImageNotFound(spec.image.clone()))?;
-        verify_files(shared, &image).await?;
+        verify_files(shared, self.owner(), &image).await?;
         self.charge_copy(&spec, &image)?;
         let mut calls = CallSettings::default();
         for (name, value) in &spec.pod.annotations {
@@ -330,7 +342,8 @@ impl PodWorker {
         let args = image_arguments(&spec, &image)?;
         let env = environment(&spec, sandbox, &image.config.env);
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
-        let image = resolve_program(shared, image, &args[0], &working_dir, &env).await?;
+        let image =
+            resolve_program(shared, self.owner(), image, &args[0], &working_dir, &env).await?;
         let plan = self.plan(&spec, &image, metering, &mut account).await?;
         let initializer = spec.initializer.as_deref().map(|function| {
             Initializer::new(function, plan.program.as_deref(), &image, metering).map(Box::new)
@@ -497,7 +510,7 @@ impl PodWorker {
         let spec = spec.clone();
         let node_files = self.node_files.clone();
         let images = Arc::clone(&self.shared.images);
-        let preparing = blocking(move || {
+        let preparing = self.blocking(move || {
             let files = image.as_ref().and_then(|image| images.files(image));
             let prepared = dir.prepare_from(files.as_deref(), &spec, &node_files);
             // If the image was removed during the copy, the root may be incomplete.
@@ -579,7 +592,7 @@ impl PodWorker {
         let shared = Arc::clone(&self.shared);
         let imports = imports.to_vec();
         // The host's function may block.
-        blocking(move || Ok(shared.compiler.interfaces().states(&imports, handle)?))
+        self.blocking(move || Ok(shared.compiler.interfaces().states(&imports, handle)?))
             .await
             .map(Some)
     }
@@ -608,10 +621,11 @@ impl PodWorker {
         // A library has no main instance, and waits for the permits of its other instances.
         let permit = if container.library.is_some() {
             None
-        } else if let Some(permit) = self.shared.instances.try_acquire() {
-            Some(permit)
         } else {
-            return failed("the node has reached its limit of Wasm instances".to_owned());
+            match self.shared.instances.try_take(self.owner(), 1) {
+                Ok(permit) => Some(permit),
+                Err(exhausted) => return failed(exhausted.to_string()),
+            }
         };
         container.set_state(State::Running);
         self.shared.started(Arc::clone(container));
@@ -687,13 +701,13 @@ fn check_entry_points(spec: &ContainerSpec, program: Option<&Program>) -> Result
 }
 
 /// Verifies an image's files, which supply a container's root and programs.
-async fn verify_files(shared: &Shared, image: &Image) -> Result<(), PodError> {
+async fn verify_files(shared: &Shared, owner: &Owner, image: &Image) -> Result<(), PodError> {
     if image.files.is_none() {
         return Ok(());
     }
     let images = Arc::clone(&shared.images);
     let image = image.clone();
-    blocking(move || {
+    blocking(shared, owner, move || {
         images
             .verify_files(&image)
             .map_err(|error| PodError::CorruptImage {
@@ -708,6 +722,7 @@ async fn verify_files(shared: &Shared, image: &Image) -> Result<(), PodError> {
 /// digest.
 async fn resolve_program(
     shared: &Shared,
+    owner: &Owner,
     image: Image,
     command: &str,
     working_dir: &str,
@@ -724,7 +739,7 @@ async fn resolve_program(
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
     let chosen = move || images.program(&image, &command, &working_dir, &env);
-    blocking(move || {
+    blocking(shared, owner, move || {
         chosen().map_err(|error| PodError::ResolveProgram(wasmtime::Error::new(error)))
     })
     .await
@@ -768,7 +783,10 @@ async fn pull_volume(
     let copy = ImageCopy::Volume(volume.name);
     let charged = usage.charge_copy(copy, bytes, &shared.image_copies, &owner);
     if charged.is_err() {
-        blocking(move || directories::remove_dir(&directory).map_err(PodError::Io)).await?;
+        blocking(&shared, &owner, move || {
+            directories::remove_dir(&directory).map_err(PodError::Io)
+        })
+        .await?;
     }
     Ok(charged?)
 }
@@ -786,9 +804,11 @@ fn write_counted_volume(
 
 /// Runs file operations, which may block.
 async fn blocking<T: Send + 'static>(
+    shared: &Shared,
+    owner: &Owner,
     work: impl FnOnce() -> Result<T, PodError> + Send + 'static,
 ) -> Result<T, PodError> {
-    spawn_blocking(work)
+    spawn_blocking(shared.file_threads.charged(owner, work).await)
         .await
         .unwrap_or_else(|error| Err(PodError::Task(error)))
 }

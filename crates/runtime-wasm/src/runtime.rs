@@ -17,12 +17,12 @@ use coracle_api::cluster::images::is_dev_image;
 use coracle_disk::directories;
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore};
 use coracle_os::names::unique_prefix;
-use coracle_os::task::InlineGuard;
-use coracle_runtime::budget::{Resource, limit_with_share, share_of};
+use coracle_os::task::{InlineGuard, spawn_blocking};
+use coracle_runtime::budget::{Owner, Resource, limit_with_share, share_of};
 use coracle_runtime::{
-    ByteStream, Connecting, ContainerId, FaultTarget, HttpUsage, ImageError, OpenError, Opening,
-    ResetFlag, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost,
-    Serving, SessionSpec, StreamSpec, canonical_image_name,
+    ByteStream, Connecting, ContainerId, FaultTarget, HttpUsage, ImageError, LOOKUPS_MAX,
+    OpenError, Opening, ResetFlag, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent,
+    RuntimeHost, Serving, SessionSpec, StreamSpec, canonical_image_name,
 };
 use coracle_sandbox::virtual_disk::NodeDisk;
 use parking_lot::Mutex;
@@ -53,8 +53,17 @@ use crate::wasi::offers::Calls;
 
 /// Threads for commands, connections and probes; guests have their own.
 const IO_THREADS: usize = 2;
-/// The maximum number of blocking threads for file operations, in each thread pool.
-const BLOCKING_THREADS_MAX: usize = 32;
+/// The blocking threads in each pool that no pod can take. They compile, and read and write the
+/// node's own files.
+const OWN_THREADS_MAX: u64 = 32;
+/// The threads on which the node prepares, serves and removes the files of pods.
+const FILE_THREADS_MAX: u64 = 64;
+/// The threads of the built-in tools, such as the `tar` of `kubectl cp`.
+const TOOL_THREADS_MAX: u64 = 64;
+/// Each pool has a thread for every slot of the budgets, so work that has a slot never waits for
+/// another namespace. Threads start on demand.
+const BLOCKING_THREADS_MAX: usize =
+    (OWN_THREADS_MAX + FILE_THREADS_MAX + TOOL_THREADS_MAX + LOOKUPS_MAX) as usize;
 /// The upper limit on `max_instances`. The instances' reservations must fit in a process's 47-bit
 /// address space.
 const MAX_INSTANCES: u32 = 10_000;
@@ -67,6 +76,8 @@ const PULLS_MAX: u64 = 4;
 const IMAGE_COPIES_DIVISOR: u64 = 2;
 
 const PULL_SLOTS: Resource = Resource::counted("pull slots");
+const FILE_THREADS: Resource = Resource::counted("file threads");
+const TOOL_THREADS: Resource = Resource::counted("tool threads");
 const IMAGE_COPIES: Resource = Resource::bytes("unpacked images");
 
 /// The Wasm runtime.
@@ -176,6 +187,8 @@ impl WasmRuntime {
         }
         let engines = Arc::new(engines);
         let instances = engines.instances();
+        budgets.add_part(&instances);
+        slicing.list_in(&budgets);
         let threads = match &inline {
             None => Some(threads(options.guest_threads).map_err(Error::Threads)?),
             Some(_) => None,
@@ -216,6 +229,8 @@ impl WasmRuntime {
             guests,
             io: io.clone(),
             instances,
+            file_threads: budgets.part(FILE_THREADS, FILE_THREADS_MAX),
+            tool_threads: budgets.part(TOOL_THREADS, TOOL_THREADS_MAX),
             memory: options.memory,
             network: Arc::default(),
             symbolizer: Arc::default(),
@@ -518,8 +533,7 @@ fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 3]
     let guests = |name: &str| {
         Builder::new_multi_thread()
             .worker_threads(guest_threads.max(1))
-            // A component with files has its own thread. Modules use blocking threads, as do the
-            // reads and writes of WASI 0.3.
+            // A guest with files has its own thread.
             .max_blocking_threads(WITH_FILES_MAX + BLOCKING_THREADS_MAX)
             .thread_name(name)
             .enable_all()
@@ -604,11 +618,15 @@ impl Runtime for WasmRuntime {
                     .cloned()
                     .unwrap_or_default();
                 let host = Arc::clone(&self.shared.host);
-                self.shared.io.spawn_blocking(move || {
-                    host.event(RuntimeEvent::ClaimsMeasured {
-                        pod,
-                        used: usage.claims(&directories),
-                    });
+                let measure = move || {
+                    let used = usage.claims(&directories);
+                    host.event(RuntimeEvent::ClaimsMeasured { pod, used });
+                };
+                let threads = self.shared.file_threads.clone();
+                self.shared.io.spawn(async move {
+                    // A namespace must not escape eviction by using up its own threads.
+                    let owner = Owner::new("runtime", "", "wasm");
+                    spawn_blocking(threads.charged(&owner, measure).await);
                 });
             }
             RuntimeCommand::Stats => {

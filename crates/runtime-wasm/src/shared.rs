@@ -28,7 +28,6 @@ use crate::container::Container;
 use crate::cpu::placement::{Inline, Spawner};
 use crate::cpu::slices::Slicing;
 use crate::memory::NodeMemory;
-use crate::memory::permits::Permits;
 use crate::network::Network;
 #[cfg(feature = "diagnostics")]
 use crate::observe::core_dump::CoreDumps;
@@ -54,8 +53,11 @@ pub(crate) struct Shared {
     pub(crate) guests: Spawner,
     /// Threads for everything else: commands, connections, probes, compiling.
     pub(crate) io: Spawner,
-    /// One permit per instance.
-    pub(crate) instances: Arc<Permits>,
+    pub(crate) instances: Budget,
+    /// The blocking threads on which the node works for a pod.
+    pub(crate) file_threads: Budget,
+    /// Those of the built-in tools are separate, because a tool waits for its client.
+    pub(crate) tool_threads: Budget,
     pub(crate) memory: Arc<NodeMemory>,
     pub(crate) network: Arc<Network>,
     /// The parent of the pods' directories. `None` if the node can write nowhere.

@@ -135,6 +135,10 @@ impl Budget {
         Self(Arc::new(Mutex::new(State::new(resource, limit))))
     }
 
+    pub fn limit(&self) -> u64 {
+        self.0.lock().limit
+    }
+
     /// Changes the limit. What is held beyond a lower one stays held.
     pub fn set_limit(&self, limit: u64) {
         self.change(|state| state.limit = limit);
@@ -186,6 +190,31 @@ impl Budget {
         Ok(slot)
     }
 
+    /// Waits for a slot even if the owner has ended, because cleaning up after it needs one too.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the budget has no slots.
+    pub async fn lasting_slot(&self, owner: &Owner) -> Guard {
+        let lasting = owner.lasting();
+        let slot = self.take(&lasting, 1).await;
+        slot.expect("the budget has slots, and nobody can end this owner")
+    }
+
+    /// Waits for a [slot](Self::lasting_slot), and returns work for another thread that holds it. A
+    /// thread that blocks forever then counts forever, even if nobody waits for it.
+    pub async fn charged<T: 'static>(
+        &self,
+        owner: &Owner,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Box<dyn FnOnce() -> T + Send> {
+        let slot = self.lasting_slot(owner).await;
+        Box::new(move || {
+            let _slot = slot;
+            work()
+        })
+    }
+
     /// Counts an amount that is in use already, even if it exceeds the limit.
     pub fn record(&self, owner: &Owner, amount: u64) -> Guard {
         self.0.lock().add(owner.name(), amount);
@@ -195,6 +224,10 @@ impl Budget {
     /// Returns how much more an owner may take now.
     pub fn available(&self, owner: &Owner) -> u64 {
         self.0.lock().available(owner.name())
+    }
+
+    pub fn held_by(&self, owner: &Owner) -> u64 {
+        self.0.lock().held_by(owner.name())
     }
 
     fn guard(&self, owner: &Owner, amount: u64) -> Guard {
@@ -237,6 +270,10 @@ pub struct Guard {
 impl Guard {
     pub fn owner(&self) -> &Owner {
         &self.owner
+    }
+
+    pub fn budget(&self) -> &Budget {
+        &self.budget
     }
 
     pub fn amount(&self) -> u64 {

@@ -657,6 +657,10 @@ pub type ConnectingHttp =
 pub type ConnectingStream =
     Pin<Box<dyn Future<Output = Result<ByteStream, HttpConnectError>> + Send>>;
 
+/// The most lookups that a node's pods have in the machine's resolver. Each blocks a thread of the
+/// async runtime that polls it, so that runtime needs this many to spare.
+pub const LOOKUPS_MAX: u64 = 64;
+
 /// A pending name lookup, which yields at least one address on success.
 pub type Resolving = Pin<Box<dyn Future<Output = Result<Vec<IpAddr>, OpenError>> + Send>>;
 

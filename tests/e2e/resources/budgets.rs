@@ -54,6 +54,9 @@ fn core_dumps_are_listed_and_go_with_their_pods() {
         let dumps = status.lines().find(|line| line.contains("core dumps"));
         let is_listed = dumps.is_some_and(|line| line.contains("pod lab/crash-1 (1.0"));
         assert!(is_listed && status.contains("guest memory"), "{status}");
+        for budget in ["instances", "file threads", "lookup threads"] {
+            assert!(status.contains(&format!("  {budget}  ")), "{status}");
+        }
     });
     let files = std::fs::read_dir(cluster.data_dir().join("wasm/coredumps"));
     assert_eq!(files.expect("the directory exists").count(), 0);

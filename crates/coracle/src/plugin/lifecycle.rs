@@ -95,7 +95,7 @@ impl Lifecycle {
         Box::pin(async move {
             let view = self.api.current_view().await?;
             let objects = self.objects(&view)?;
-            Ok(PluginStatus::of(&self.api.caller(), &view, &objects))
+            Ok(PluginStatus::of(&self.api, &view, &objects))
         })
     }
 

@@ -2,7 +2,6 @@
 
 use coracle_api::resources::DEPLOYMENTS;
 use coracle_api::typed::Workload;
-use coracle_manifest::caller::Caller;
 use coracle_member::member_set::Connector;
 use coracle_member_handle::ClusterResult;
 use coracle_store::View;
@@ -27,17 +26,18 @@ pub struct PluginStatus {
     pub replicas: u32,
     /// The number of replicas that accept calls. During an update, it includes both versions.
     pub ready_replicas: u32,
-    /// Why a replica of the latest version cannot start. `None` if all are ready or still starting.
+    /// Why a replica of the latest version cannot start, or why one in this process gets no
+    /// instance for a call. `None` if all are ready or still starting.
     pub problem: Option<String>,
 }
 
 impl PluginStatus {
-    pub(super) fn of(caller: &Caller, view: &View, objects: &Objects) -> Self {
+    pub(super) fn of(api: &Api, view: &View, objects: &Objects) -> Self {
         let key = objects.deployment.key();
         let deployment = objects.deployment.value(None);
         let deployment = Workload(&deployment);
         let count = |number: i64| u32::try_from(number).unwrap_or(0);
-        let ready_replicas = if caller.predates_restart(view, key) {
+        let ready_replicas = if api.caller().predates_restart(view, key) {
             0
         } else {
             count(deployment.status().ready_replicas())
@@ -48,19 +48,31 @@ impl PluginStatus {
             image: image_of(deployment.spec().template().json()).to_owned(),
             replicas: count(deployment.spec().replicas().unwrap_or(1)),
             ready_replicas,
-            problem: objects.problem(view),
+            problem: objects
+                .problem(view)
+                .or_else(|| instance_shortage(api, objects)),
         }
     }
+}
+
+/// A replica without room for an instance stays ready, so only its runtime knows.
+fn instance_shortage(api: &Api, objects: &Objects) -> Option<String> {
+    let server = api.server();
+    objects.current_pods().into_iter().find_map(|pod| {
+        let runtime = server.images.of_node(pod.attribute("spec.nodeName"))?;
+        let library = runtime.library::<()>(pod.metadata().uid.as_ref()?, None);
+        let shortage = library.ok()?.instance_shortage()?;
+        Some(format!("its calls have to wait: {shortage}"))
+    })
 }
 
 /// Lists all plugins, by namespace and name.
 pub(crate) async fn list(connector: Connector) -> ClusterResult<Vec<PluginStatus>> {
     let api = Api::new(connector);
     let view = api.current_view().await?;
-    let caller = api.caller();
     let plugins = view
         .list(&DEPLOYMENTS, None)
         .filter(|deployment| is_part_of(deployment, &deployment.key().name))
-        .map(|deployment| PluginStatus::of(&caller, &view, &Objects::of(&view, deployment)));
+        .map(|deployment| PluginStatus::of(&api, &view, &Objects::of(&view, deployment)));
     Ok(plugins.collect())
 }

@@ -4,11 +4,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_outbound::{is_restricted, lookup};
+use coracle_outbound::is_restricted;
 use coracle_runtime::{ByteStream, OpenError};
 use futures_util::future::BoxFuture;
 
 use super::datagrams::dial_datagrams;
+use super::lookups::lookup;
 use super::names::Name;
 use super::outside::isolated_name;
 use super::{
@@ -97,7 +98,7 @@ pub async fn resolve(plane: &DataPlane, from: &Uid, name: &str) -> Result<Vec<Ip
         Name::Outside(_) if plane.is_isolated => return Err(isolated_name(name)),
         Name::Outside(outside) => {
             drop(view);
-            let addresses = lookup(&outside, 0)
+            let addresses = lookup(plane, &End::Pod(from.clone()), &outside, 0)
                 .await
                 .into_iter()
                 .map(|address| address.ip());

@@ -10,6 +10,7 @@ use coracle_runtime::{ByteStream, Destination, OpenError, OpenErrorKind};
 use coracle_store::View;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
+use super::lookups::lookup;
 use super::names::Name;
 use super::{
     End, Protocol, Resolved, ServicePort, dial_resolved, endpoints, permit, pod_with, resolve_name,
@@ -120,7 +121,8 @@ pub(crate) async fn dial_outside(
         check_policies(address.ip()).map_err(OutsideError::Policy)?;
         return Err(OutsideError::Isolated(isolated_address("tcp", address)));
     }
-    let route = Route::resolve(host, port, scheme, AddressScope::Tenant).await?;
+    let lookup = Box::pin(lookup(plane, from, host, port));
+    let route = Route::resolve_by(lookup, host, port, scheme, AddressScope::Tenant).await?;
     // Network policies match addresses, so they can only be checked after the name is resolved.
     let route = route.restrict(check_policies);
     let stream = route.map_err(OutsideError::Policy)?.connect().await?;

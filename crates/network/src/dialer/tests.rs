@@ -3,12 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use coracle_runtime::budget::Ledger as _;
 use coracle_runtime::{Connecting, Opening, RuntimeCommand, SessionSpec};
+use futures_util::FutureExt as _;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
+use super::lookups::lookup;
 use super::*;
 use crate::Pods;
 use crate::testing::{duplex, plane, view_of};
@@ -327,4 +330,24 @@ async fn an_isolated_cluster_has_no_outside_for_lookups_datagrams_or_http() {
         let connection = crate::guest_http::connect(&plane, &pod, &to, false).await;
         check(connection.err().unwrap().to_string());
     }
+}
+
+#[tokio::test]
+async fn abandoned_lookups_count_for_their_namespace_until_the_resolver_answers() {
+    let pod =
+        |name| json!({"kind": "Pod", "metadata": {"namespace": name, "name": "web", "uid": name}});
+    let plane = plane(view_of(&[pod("lab"), pod("shop")]), World::default(), None);
+    let lab = End::Pod("lab".into());
+    let shop = End::Pod("shop".into());
+    // No lookup can finish before this test awaits something.
+    for _ in 0..coracle_runtime::LOOKUPS_MAX {
+        assert_eq!(lookup(&plane, &lab, "localhost", 80).now_or_never(), None);
+    }
+    assert_eq!(plane.lookup_threads.report().used, 48);
+    assert!(lookup(&plane, &lab, "::1", 80).now_or_never().is_some());
+
+    let mut other = std::pin::pin!(lookup(&plane, &shop, "localhost", 80));
+    assert_eq!(other.as_mut().now_or_never(), None);
+    assert_eq!(plane.lookup_threads.report().used, 49);
+    assert_eq!(other.await, lookup(&plane, &lab, "localhost", 80).await);
 }

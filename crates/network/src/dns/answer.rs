@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_runtime::ByteStream;
+use coracle_runtime::budget::Owner;
 use hickory_proto::op::ResponseCode;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
@@ -31,7 +32,7 @@ pub(super) struct UpstreamQuery {
 }
 
 impl UpstreamQuery {
-    pub(super) async fn answer(self, plane: &DataPlane) -> Option<Vec<u8>> {
+    pub(super) async fn answer(self, plane: &DataPlane, client: &Owner) -> Option<Vec<u8>> {
         let Self {
             question,
             mut reply,
@@ -44,7 +45,7 @@ impl UpstreamQuery {
             }
         } else {
             let kind = question.query.query_type();
-            plane.upstream.lookup(&name, kind).await
+            plane.upstream.lookup(&name, kind, client).await
         };
         reply.answers.extend(rest.answers);
         // If an alias was found, the queried name exists, so only a server failure overrides the
@@ -84,11 +85,12 @@ pub(crate) async fn answer(
     plane: &DataPlane,
     packet: &[u8],
     transport: Transport,
+    client: &Owner,
 ) -> Option<Vec<u8>> {
     match answer_immediately(plane, packet, transport) {
         Answered::At(bytes) => Some(bytes),
         Answered::Never => None,
-        Answered::UpstreamQuery(upstream_query) => upstream_query.answer(plane).await,
+        Answered::UpstreamQuery(upstream_query) => upstream_query.answer(plane, client).await,
     }
 }
 

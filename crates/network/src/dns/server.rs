@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::answer::{Answered, answer, answer_immediately, invalid};
 use super::message::Transport;
+use crate::dialer::owner_at;
 use crate::{DataPlane, accept};
 
 /// The maximum number of UDP queries that wait for an upstream resolver. Further queries are
@@ -116,7 +117,8 @@ pub(crate) async fn serve_datagrams(
                 let plane = Arc::clone(&plane);
                 let socket = Arc::clone(&socket);
                 crate::task::spawn(async move {
-                    if let Some(reply) = upstream_query.answer(&plane).await {
+                    let owner = owner_at(&plane, client.ip());
+                    if let Some(reply) = upstream_query.answer(&plane, &owner).await {
                         let _ = socket.send_to(&reply, client).await;
                     }
                     drop(permit);
@@ -124,6 +126,11 @@ pub(crate) async fn serve_datagrams(
             }
         }
     }
+}
+
+/// All clients over TCP share one owner, so together they leave room for those over UDP.
+fn tcp_owner() -> Owner {
+    Owner::new("listener", "", "dns")
 }
 
 async fn serve_connections(
@@ -140,8 +147,7 @@ async fn serve_connections(
                 .await;
         }
     };
-    let owner = Owner::new("listener", "", "dns");
-    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
+    accept::connections(&listener, CONNECTIONS_MAX, tcp_owner(), &closed, serve).await;
 }
 
 /// Answers the queries on one connection until it closes. Each message has a two-byte length
@@ -168,7 +174,7 @@ async fn serve_one(
     }
     let mut packet = vec![0; length];
     stream.read_exact(&mut packet).await?;
-    let reply = answer(plane, &packet, Transport::Tcp)
+    let reply = answer(plane, &packet, Transport::Tcp, &tcp_owner())
         .await
         .ok_or_else(|| invalid("the message is not a DNS query"))?;
     let length = u16::try_from(reply.len()).map_err(|_| invalid("the answer is too long"))?;

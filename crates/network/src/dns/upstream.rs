@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use coracle_runtime::budget::{Budget, Budgets, Owner, Resource};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use hickory_resolver::config::{
@@ -12,7 +13,6 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::{ResponseCache, TokioResolver, TtlConfig};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use super::message::Reply;
 use crate::Range;
@@ -23,7 +23,7 @@ const CACHE_MAX: u64 = 10_000;
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent upstream queries. Further queries fail immediately, so that a
 /// flood is not passed upstream.
-const QUERIES_MAX: usize = 512;
+const QUERIES_MAX: u64 = 512;
 /// The timeout of an upstream query, and the number of attempts.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS: usize = 2;
@@ -41,7 +41,7 @@ pub struct Upstream {
     /// The cached answers. The cache is separate from the resolver's, so that a hit needs no query
     /// slot.
     known: ResponseCache,
-    permits: Semaphore,
+    permits: Budget,
 }
 
 /// The client for the most recently read list of resolvers.
@@ -63,14 +63,14 @@ impl Upstream {
     /// Uses the given resolvers, or the host's (`/etc/resolv.conf`) if there are none. `own` is the
     /// Service CIDR. Host resolvers in that range are skipped, because the cluster's DNS would
     /// query itself.
-    pub fn new(given: Vec<SocketAddr>, own: Range) -> Self {
+    pub fn new(given: Vec<SocketAddr>, own: Range, budgets: &Budgets) -> Self {
         let known = ResponseCache::new(CACHE_MAX, TtlConfig::from_opts(&options()));
         Self {
             given,
             own,
             current: Mutex::default(),
             known,
-            permits: Semaphore::new(QUERIES_MAX),
+            permits: budgets.part(Resource::counted("upstream DNS queries"), QUERIES_MAX),
         }
     }
 
@@ -102,7 +102,7 @@ impl Upstream {
     }
 
     /// Returns a cached response, or queries a resolver. Every failure becomes SERVFAIL.
-    pub(crate) async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {
+    pub(crate) async fn lookup(&self, name: &Name, kind: RecordType, client: &Owner) -> Reply {
         let query = Query::query(name.clone(), kind);
         if let Some(known) = self.known.get(&query, Instant::now()) {
             return reply(name, known);
@@ -114,7 +114,7 @@ impl Upstream {
         let Some(resolver) = self.resolver() else {
             return failed();
         };
-        let Ok(_permit) = self.permits.try_acquire() else {
+        let Ok(_permit) = self.permits.try_take(client, 1) else {
             return failed();
         };
         let result = resolver
@@ -243,7 +243,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cached_names_resolve_while_the_query_limit_is_reached() {
+    async fn a_namespace_at_its_query_limit_still_gets_cached_names_and_leaves_room() {
+        let lab = || Owner::pod("lab", "flood");
         let name = |text: &str| Name::from_str(text).unwrap();
         let known = name("known.example.");
         let upstream = Upstream::new(
@@ -252,35 +253,41 @@ mod tests {
                 network: Ipv4Addr::new(10, 43, 0, 0),
                 prefix: 16,
             },
+            &Budgets::default(),
         );
         let upstream = Arc::new(upstream);
         assert_eq!(
-            upstream.lookup(&known, RecordType::A).await.answers.len(),
+            upstream
+                .lookup(&known, RecordType::A, &lab())
+                .await
+                .answers
+                .len(),
             1
         );
         let hanging: Vec<_> = (0..QUERIES_MAX)
             .map(|number| {
                 let upstream = Arc::clone(&upstream);
                 let silent = name(&format!("silent-{number}.example."));
-                tokio::spawn(async move { upstream.lookup(&silent, RecordType::A).await })
+                tokio::spawn(async move { upstream.lookup(&silent, RecordType::A, &lab()).await })
             })
             .collect();
-        while upstream.permits.available_permits() > 0 {
+        while upstream.permits.available(&lab()) > 0 {
             tokio::task::yield_now().await;
         }
         let other = upstream
-            .lookup(&name("other.example."), RecordType::A)
+            .lookup(&name("other.example."), RecordType::A, &lab())
             .await;
         assert_eq!(
             (other.code, other.answers.len()),
             (ResponseCode::ServFail, 0),
             "there is no place for it"
         );
-        let again = upstream.lookup(&known, RecordType::A).await;
+        let again = upstream.lookup(&known, RecordType::A, &lab()).await;
         assert_eq!(
             (again.code, again.answers.len()),
             (ResponseCode::NoError, 1)
         );
+        assert!(upstream.permits.available(&Owner::pod("shop", "web")) > 0);
         for asking in hanging {
             asking.abort();
         }

@@ -387,7 +387,9 @@ async fn receive(
             };
             let plane = Arc::clone(plane);
             crate::task::spawn(async move {
-                if let Some(answer) = dns::answer(&plane, &datagram, dns::Transport::Udp).await {
+                let owner = dialer::owner_at(&plane, from.ip());
+                let answer = dns::answer(&plane, &datagram, dns::Transport::Udp, &owner);
+                if let Some(answer) = answer.await {
                     let _ = reply.send_to(&answer, from).await;
                 }
                 drop(permit);

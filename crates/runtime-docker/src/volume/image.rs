@@ -9,6 +9,7 @@ use bollard::Docker;
 use bollard::models::ContainerCreateBody;
 use cap_std::fs::Dir;
 use coracle_api::Uid;
+use coracle_runtime::budget::Owner;
 use coracle_runtime::{Login, PullPolicy, RuntimeError};
 use coracle_sandbox::pod_files::one_component;
 use futures_util::StreamExt as _;
@@ -44,6 +45,7 @@ const ADDED: [&str; 12] = [
 pub(crate) async fn create(
     shared: &Shared,
     pod: &Uid,
+    owner: &Owner,
     volume: &str,
     image: &str,
     policy: PullPolicy,
@@ -76,6 +78,7 @@ pub(crate) async fn create(
     let id = pod::create_container(&docker, &name, body).await?;
     let archive = export(&docker, &id, &parent).await;
     watch::remove(&docker, &id).await;
+    let _thread = shared.file_threads.lasting_slot(owner).await;
     pod::blocking(move || {
         archive
             .and_then(|archive| unpack(archive, &parent, &directory))

@@ -15,6 +15,7 @@ use crate::calls::run::{self, Attempt, Refusal, Request};
 use crate::calls::usage::Metered;
 use crate::calls::value::{Invocation, Value};
 use crate::container::Container;
+use crate::memory::permits::InstanceShortage;
 use crate::shared::Shared;
 
 /// The maximum size of a WAVE-encoded result, in bytes.
@@ -80,6 +81,12 @@ impl LibraryContainer {
                 refused("the pod runs no component that only exports functions".into())
             }
         }
+    }
+
+    /// Returns why a call would have to wait for the node's instances, if it would.
+    pub fn instance_shortage(&self) -> Option<InstanceShortage> {
+        let container = self.container.upgrade()?;
+        run::library(&container).instance_shortage()
     }
 
     /// Returns the library's functions, which may require loading its code.

@@ -18,7 +18,7 @@ use coracle_images::Image;
 use coracle_os::watch;
 use coracle_runtime::Exit;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use wasmtime::{Trap, WasmBacktrace};
 
 use crate::calls::error::{CallError, CallErrorKind};
@@ -32,7 +32,7 @@ use crate::container::{Container, exit, termination_requested};
 use crate::cpu::account;
 use crate::cpu::meter::Meter;
 use crate::cpu::slices::Metering;
-use crate::memory::permits::Instances;
+use crate::memory::permits::{InstanceShortage, Instances};
 use crate::memory::{MemoryExceeded, NoMemoryForCall};
 use crate::observe::backtrace;
 use crate::observe::dwarf::Symbols;
@@ -49,6 +49,9 @@ const POOLED_IDLE_MAX: Duration = Duration::from_secs(10);
 /// The minimum time allowed for creating the first instance, so that a short call timeout does not
 /// fail startup on a busy machine.
 const START_MIN: Duration = Duration::from_secs(30);
+/// How long a starting library waits for room for its first instance. Pools drop their idle
+/// instances within this time, but shared ones may stay forever.
+const PERMIT_WAIT: Duration = Duration::from_secs(30);
 
 const SHARED_DROPPED: &str =
     "the node needs the memory of the shared instance; the next call gets a new one";
@@ -116,6 +119,13 @@ impl Library {
 
     pub(super) fn instances(&self) -> &Instances {
         self.instances.get().expect("the library has started")
+    }
+
+    /// Returns why a call would have to wait for the node's instances, if it would.
+    pub(super) fn instance_shortage(&self) -> Option<InstanceShortage> {
+        let instances = self.instances.get()?;
+        let needs_none = self.settings.reuse == InstanceReuse::Shared && instances.has_any();
+        (!needs_none && instances.are_exhausted()).then(|| instances.shortage())
     }
 
     /// Starts admitting as many calls as fit within the container's memory limit, with room to
@@ -434,12 +444,15 @@ async fn first_instance(
     container: &Arc<Container>,
     library: &Library,
 ) -> wasmtime::Result<Option<LiveInstance>> {
-    let weighted = || Instances::new(&shared.instances).with_weight(container.program().weight);
+    let owner = container.account.memory.owner();
+    let weighted = || Instances::new(&shared.instances, owner, container.program().weight);
     let instances = library.instances.get_or_init(weighted);
+    let permit = timeout(PERMIT_WAIT, instances.acquire()).await;
+    let permit = permit.map_err(|_| instances.shortage())?;
     let new = NewInstance {
         shared: Arc::clone(shared),
         container: Arc::clone(container),
-        permit: instances.acquire().await.ok_or(Killed)?,
+        permit: permit.ok_or(Killed)?,
         code: shared.compiler.load(container.program()).await?,
     };
     let meter = Arc::<Meter>::default();

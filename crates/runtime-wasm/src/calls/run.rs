@@ -300,7 +300,10 @@ async fn admit_in_time(
     let admitted = timeout(patience, admit(shared, container, weight)).await;
     admitted.map_err(|_| {
         let reason = format!("the container had no free instance for {patience:.1?}");
-        Refusal::Busy(reason)
+        Refusal::Busy(match library(container).instance_shortage() {
+            Some(shortage) => format!("{reason}: {shortage}"),
+            None => reason,
+        })
     })?
 }
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 
+use coracle_runtime::budget::Budget;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wasmtime::{
@@ -23,7 +24,7 @@ use crate::compiler::proposals;
 use crate::container::guest::Guest;
 use crate::cpu::slices::{Metering, Slicing};
 use crate::memory::MEMORIES_MAX;
-use crate::memory::permits::Permits;
+use crate::memory::permits::INSTANCES;
 use crate::wasi::interface::{Interfaces, LinkKey};
 use crate::wasi::linker;
 use crate::wasi::offers::Calls;
@@ -172,7 +173,7 @@ pub(crate) struct Engines {
     /// The number of instances that the pools so far have room for.
     pooled_instances: AtomicU32,
     stack_bytes: usize,
-    instances: Arc<Permits>,
+    instances: Budget,
     slicing: Slicing,
     pub(crate) interfaces: Interfaces,
 }
@@ -189,7 +190,7 @@ impl Engines {
             max_instances,
             pooled_instances: AtomicU32::new(0),
             stack_bytes,
-            instances: Arc::new(Permits::new(max_instances as usize)),
+            instances: Budget::new(INSTANCES, max_instances.into()),
             slicing,
             interfaces,
         }
@@ -208,9 +209,9 @@ impl Engines {
         self.flavors.programs.entry(key)
     }
 
-    /// Returns the permits that limit the number of live instances.
-    pub(crate) fn instances(&self) -> Arc<Permits> {
-        Arc::clone(&self.instances)
+    /// Returns the budget of live instances.
+    pub(crate) fn instances(&self) -> Budget {
+        self.instances.clone()
     }
 
     /// Returns the engine for this kind of guest. Fails if wasmtime cannot run on this machine.
@@ -304,7 +305,8 @@ impl Engines {
         let start = |pool| Flavor::new(pool, metering, calls, Strategy::Cranelift, self);
         start(self.next_pool()).or_else(|error| {
             tracing::warn!(%error, "no pool of Wasm instances: fewer can run, and they start slower");
-            self.instances.lower_to(UNPOOLED_INSTANCES_MAX as usize);
+            let limit = self.max_instances.min(UNPOOLED_INSTANCES_MAX);
+            self.instances.set_limit(limit.into());
             start(None)
         })
     }

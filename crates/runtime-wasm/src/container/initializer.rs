@@ -106,6 +106,7 @@ impl Initializer {
         let compiler = Arc::clone(&shared.compiler);
         let digest = self.image.digest.clone();
         let instrument = move || Instrumented::new(compiler.binary(&digest)?, loan);
+        let instrument = shared.file_threads.charged(owner, instrument).await;
         let instrumented = Arc::new(spawn_blocking(instrument).await??);
 
         let with_accessors = compile(instrumented.component.clone()).await?;
@@ -122,7 +123,9 @@ impl Initializer {
         let state = AbortOnDropHandle::new(shared.guests.spawn(guest)).await??;
         drop(with_accessors);
 
-        let snapshot = spawn_blocking(move || instrumented.finish(state)).await??;
+        let finish = move || instrumented.finish(state);
+        let finish = shared.file_threads.charged(owner, finish).await;
+        let snapshot = spawn_blocking(finish).await??;
         compile(snapshot).await
     }
 

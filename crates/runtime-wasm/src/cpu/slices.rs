@@ -23,7 +23,7 @@
 //!   ([`poll_yield`]).
 //! - Ticks are less frequent while only spinning guests run.
 //! - A spinning guest over its quota sleeps on its own thread, so the pause wakes no other thread.
-//! - The number of spinning threads is limited. Beyond the limit, guests take turns.
+//! - The number of spinning threads is limited. Beyond the limit, namespaces and guests take turns.
 //! - Services and commands run on separate threads.
 //! - A call runs its first slice on the caller's task, and has a higher priority while it spins.
 //!   An instance that gets a large memory does not stay there ([`leave_caller_if_large`]).
@@ -35,7 +35,8 @@
 //! - A reused instance counts as spinning only after several consecutive full slices. Its queued
 //!   requests then go to another instance.
 //! - A component with files may block its thread, so tokio first moves its other tasks off that
-//!   thread. The same applies to a component that imports a blocking interface of the host.
+//!   thread. The same applies to a component that imports a blocking interface of the host, and to
+//!   a module from a file call until its next wait.
 //!
 //! Under virtual time there are no threads and no ticker, and a slice is a number of instructions.
 //! `virtual_pod.rs` then holds back the guests that are paused or shuffled.
@@ -54,8 +55,10 @@ use std::task::{Context, Poll, Waker, ready};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use coracle_runtime::budget::{Budget, Budgets, Guard, Resource, limit_with_share};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::block_in_place;
 use tokio::time::Sleep;
 use wasmtime::{Engine, EngineWeak};
@@ -80,8 +83,8 @@ const IDLE_TICKS: u32 = 5;
 /// The period of the CPU share adjustment. A shorter one would undercount a guest that has just
 /// begun.
 const ADJUST_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of guests per CPU that may spin at once, each on its own thread. The kernel shares
-/// the CPU among them according to their requests.
+/// The number of a namespace's guests per CPU that may spin at once, each on its own thread. The
+/// kernel shares the CPU among them according to their requests.
 const SPINNING_PER_CPU: usize = 8;
 /// How long a spinning guest may run while others are waiting for a turn.
 const TURN: Duration = Duration::from_millis(10);
@@ -91,6 +94,9 @@ pub(crate) const WITH_FILES_MAX: usize = 512;
 /// The most memory that a new or growing instance may have on its caller's task. For reused
 /// instances, see `calls/stalls.rs`.
 pub(crate) const ON_CALLER_BYTES_MAX: u64 = 4 << 20;
+
+const SPINNING: Resource = Resource::counted("threads of busy guests");
+const WITH_FILES: Resource = Resource::counted("threads of guests with files");
 
 thread_local! {
     /// The slice state of the guest that runs on this thread.
@@ -184,7 +190,7 @@ pub(crate) fn is_interruptible() -> bool {
     is_in_slice() && !HAS_FILES.get()
 }
 
-/// Marks this thread's component as having files. Call this before its first file access.
+/// Marks this thread's guest as having files. Call this before its first file access.
 ///
 /// File calls block the thread directly, because most do not have to wait and a handoff to another
 /// thread costs ten times as much as the call. From now on, the guest therefore runs on a thread
@@ -202,6 +208,11 @@ pub(crate) async fn has_files() {
         Poll::Pending
     })
     .await;
+}
+
+/// Undoes [`has_files`]. This is only for a guest that calls it before every file access.
+pub(crate) fn leave_files() {
+    HAS_FILES.set(false);
 }
 
 /// Moves this thread's guest off its caller's task if its instance has a large memory. Ticks cannot
@@ -241,13 +252,13 @@ pub(crate) struct Ticker {
     threads: Threads,
     shares: Shares,
     /// One permit per guest that may spin at a time.
-    spinning: Arc<Semaphore>,
+    spinning: Budget,
     /// Permits for throttled guests to sleep on their own thread, which is the cheapest way to
     /// pause.
     sleep_permits: Semaphore,
     /// Permits for guests with files. They are separate so that a guest that blocks forever can
-    /// delay only other guests with files.
-    with_files: Arc<Semaphore>,
+    /// delay only its namespace's other guests with files.
+    with_files: Budget,
 }
 
 impl fmt::Debug for Ticker {
@@ -261,7 +272,7 @@ impl fmt::Debug for Ticker {
 impl Ticker {
     /// Starts the ticker's thread, for guests running on this many CPUs.
     pub(crate) fn start(cpus: usize) -> std::io::Result<Arc<Self>> {
-        let spinning = cpus * SPINNING_PER_CPU;
+        let spinning = limit_with_share((cpus * SPINNING_PER_CPU) as u64) as usize;
         let ticker = Arc::new(Self {
             turns: AtomicU64::new(0),
             parked: AtomicBool::new(false),
@@ -271,9 +282,9 @@ impl Ticker {
             ticked_at: Mutex::new(Instant::now()),
             threads: Threads::new(2 * spinning + WITH_FILES_MAX),
             shares: Shares::default(),
-            spinning: Arc::new(Semaphore::new(spinning)),
+            spinning: Budget::new(SPINNING, spinning as u64),
             sleep_permits: Semaphore::new(spinning),
-            with_files: Arc::new(Semaphore::new(WITH_FILES_MAX)),
+            with_files: Budget::new(WITH_FILES, WITH_FILES_MAX as u64),
         });
         let shared = Arc::clone(&ticker);
         let thread = std::thread::Builder::new()
@@ -443,6 +454,14 @@ impl Slicing {
         }
     }
 
+    /// Lists the budgets of the guests' threads.
+    pub(crate) fn list_in(&self, budgets: &Budgets) {
+        if let Self::Ticks(ticker) = self {
+            budgets.add_part(&ticker.spinning);
+            budgets.add_part(&ticker.with_files);
+        }
+    }
+
     /// Adds an engine whose guests are to be sliced.
     pub(crate) fn add(&self, engine: &Engine) {
         if let Self::Ticks(ticker) = self {
@@ -486,7 +505,7 @@ pub(crate) struct Sliced<F: Future> {
     slicing: Slicing,
     pause: Option<Pin<Box<Sleep>>>,
     /// The pending acquisition of a turn.
-    acquire: Option<Acquire>,
+    acquire: Option<BoxFuture<'static, Guard>>,
     /// `None` while the guest runs on another thread.
     guest: Option<Guest<F>>,
     thread_task: Option<ThreadTask<TurnResult<F>>>,
@@ -494,7 +513,6 @@ pub(crate) struct Sliced<F: Future> {
     gate: Option<Box<SliceGate>>,
 }
 
-type Acquire = Pin<Box<dyn Future<Output = Result<OwnedSemaphorePermit, AcquireError>> + Send>>;
 /// A guest after its turn, with the poll's result.
 type TurnResult<F> = (Guest<F>, Poll<<F as Future>::Output>);
 
@@ -578,7 +596,7 @@ impl<F: Future> Guest<F> {
         account: &Account,
         task: &Waker,
         niceness: i32,
-        mut turn: Option<OwnedSemaphorePermit>,
+        mut turn: Option<Guard>,
         cancellation: &Cancellation,
     ) -> Poll<F::Output> {
         let _spins = ticker.spins();
@@ -629,14 +647,12 @@ impl<F: Future> Guest<F> {
 
 /// Releases a turn, runs `between`, and takes a new turn. Returns `None` if `between` fails or
 /// another guest is waiting.
-fn next_turn(
-    turn: OwnedSemaphorePermit,
-    between: impl FnOnce() -> bool,
-) -> Option<OwnedSemaphorePermit> {
-    let turns = Arc::clone(turn.semaphore());
+fn next_turn(turn: Guard, between: impl FnOnce() -> bool) -> Option<Guard> {
+    let turns = turn.budget().clone();
+    let owner = turn.owner().clone();
     drop(turn);
     if between() {
-        turns.try_acquire_owned().ok()
+        turns.try_take(&owner, 1).ok()
     } else {
         None
     }
@@ -754,17 +770,14 @@ impl<F: Future> Sliced<F> {
         }
     }
 
-    /// Waits for a permit from `turns`.
-    fn poll_turn(
-        &mut self,
-        turns: &Arc<Semaphore>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<OwnedSemaphorePermit>> {
-        let acquire = self
-            .acquire
-            .get_or_insert_with(|| Box::pin(Arc::clone(turns).acquire_owned()));
-        // The semaphore never closes. An error would just let the guest run.
-        let turn = ready!(acquire.as_mut().poll(cx)).ok();
+    /// Waits for a slot of `turns`. The guest of a deleted pod needs one too.
+    fn poll_turn(&mut self, turns: &Budget, cx: &mut Context<'_>) -> Poll<Guard> {
+        let acquire = self.acquire.get_or_insert_with(|| {
+            let turns = turns.clone();
+            let owner = self.account.memory.owner().clone();
+            Box::pin(async move { turns.lasting_slot(&owner).await })
+        });
+        let turn = ready!(acquire.as_mut().poll(cx));
         self.acquire = None;
         Poll::Ready(turn)
     }
@@ -790,8 +803,8 @@ impl<F: Future> Sliced<F> {
                 .map_or((false, false), |guest| (guest.spins, guest.has_files));
             let turn = match (spins, has_files) {
                 (false, false) => None,
-                (_, true) => ready!(self.poll_turn(&ticker.with_files, cx)),
-                (true, false) => ready!(self.poll_turn(&ticker.spinning, cx)),
+                (_, true) => Some(ready!(self.poll_turn(&ticker.with_files, cx))),
+                (true, false) => Some(ready!(self.poll_turn(&ticker.spinning, cx))),
             };
             let Some(mut guest) = self.guest.take() else {
                 return Poll::Pending;

@@ -17,6 +17,7 @@ use tokio_util::compat::{
     FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _,
 };
 use tokio_util::io::SyncIoBridge;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::container;
 use crate::container::guest::environment::Stdio;
@@ -56,7 +57,7 @@ pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, 
         SessionKind::Attach => Ok(attach(&container, spec)),
         SessionKind::Exec(command) if is_own(command) => exec(shared, &container, command, spec),
         SessionKind::Exec(command) => match Tool::of(command) {
-            Some(Ok(tool)) => Ok(tool_session(&container, tool, spec)),
+            Some(Ok(tool)) => Ok(tool_session(shared, &container, tool, spec)),
             Some(Err(reason)) => Ok(message_session(&format!("{reason}\n"), 2, spec)),
             None if ABSENT.contains(&program_of(command)) => {
                 let reason = format!(
@@ -157,9 +158,9 @@ fn exec(
         .entry()
         .map_err(|error| OpenError::other(error.to_string()))?
         .ok_or_else(no_command)?;
-    let permit = shared.instances.try_acquire();
-    let permit = permit
-        .ok_or_else(|| OpenError::other("the node has reached its limit of Wasm instances"))?;
+    let owner = container.account.memory.owner();
+    let permit = shared.instances.try_take(owner, 1);
+    let permit = permit.map_err(|exhausted| OpenError::other(exhausted.to_string()))?;
     let stdin = Flow::default();
     let stdout = Flow::default();
     let stderr = Flow::default();
@@ -305,7 +306,12 @@ fn finished_tool_session(
     })
 }
 
-fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> Session {
+fn tool_session(
+    shared: &Shared,
+    container: &Arc<Container>,
+    tool: Tool,
+    spec: &SessionSpec,
+) -> Session {
     // A tool that waits for its client needs a thread. Under virtual time, the result of a probe or
     // a hook must not depend on the speed of one.
     if is_inline()
@@ -322,7 +328,7 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
     let (own_err, client_err) = pipe();
     let has_stdin = spec.stdin;
     let has_terminal = spec.tty;
-    let run = tokio::task::spawn_blocking(move || {
+    let run = move || {
         let mut stdin: Box<dyn std::io::Read> = if has_stdin {
             Box::new(SyncIoBridge::new(own_in))
         } else {
@@ -343,14 +349,22 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
         };
         let _ = (stdout.shutdown(), stderr.shutdown());
         code
-    });
+    };
+    let threads = shared.tool_threads.clone();
+    let owner = container.account.memory.owner().clone();
+    // A client that leaves gives up its place in the queue.
+    let running = AbortOnDropHandle::new(shared.io.spawn(async move {
+        tokio::task::spawn_blocking(threads.charged(&owner, run).await).await
+    }));
     Session {
         stdin: spec.stdin.then(|| Box::pin(client_in.compat_write()) as _),
         stdout: spec.stdout.then(|| Box::pin(client_out.compat()) as _),
         stderr: spec.stderr.then(|| Box::pin(client_err.compat()) as _),
         resize: resize(spec),
         exit: Box::pin(async move {
-            run.await
+            running
+                .await
+                .flatten()
                 .map_err(|error| OpenError::other(format!("the runtime failed: {error}")))
         }),
     }

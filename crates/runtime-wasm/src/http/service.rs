@@ -127,12 +127,13 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
     } else {
         container.program().weight
     };
+    let owner = container.account.memory.owner();
     let service = Service {
         shared: Arc::clone(shared),
         container: Arc::clone(container),
         pool: Pool::default(),
         components: Vec::new(),
-        instances: Arc::new(Instances::new(&shared.instances).with_weight(weight)),
+        instances: Arc::new(Instances::new(&shared.instances, owner, weight)),
         waits_for_permit: AtomicBool::new(false),
         phase: watch::Sender::new(Phase::Serving),
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
@@ -573,7 +574,7 @@ impl Service {
         let Some(permit) = permit else {
             return plain(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "the node is shutting down\n",
+                "the pod is shutting down\n",
             );
         };
         // A connection with pipelined requests must not run one instance after another.

@@ -1,88 +1,22 @@
-//! Limits the number of instances on a node. One service gets at most half of the permits, so a
-//! flood of requests leaves room for other services.
+//! Limits the number of instances on a node. They are a budget, so a namespace gets only a share.
+//! One service or library gets at most half, which leaves room for the others of its namespace.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
+use coracle_runtime::budget::{Budget, Guard, Ledger as _, Owner, Resource};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A supply of permits, one per instance. The total can be lowered later.
-#[derive(Debug)]
-pub(crate) struct Permits {
-    free: Arc<Semaphore>,
-    limit: AtomicUsize,
-    /// How many permits are left over from a higher limit. They are retired as they become free.
-    excess: AtomicUsize,
-}
+pub(crate) const INSTANCES: Resource = Resource::counted("instances");
+/// Instances are scarce for a namespace that may take no more than the limit divided by this.
+const SCARCE_DIVISOR: u64 = 8;
 
-impl Permits {
-    pub(crate) fn new(limit: usize) -> Self {
-        Self {
-            free: Arc::new(Semaphore::new(limit)),
-            limit: AtomicUsize::new(limit),
-            excess: AtomicUsize::new(0),
-        }
-    }
-
-    /// Lowers the number of permits. It never rises.
-    pub(crate) fn lower_to(&self, limit: usize) {
-        let before = self.limit.fetch_min(limit, Ordering::Relaxed);
-        if before > limit {
-            self.excess.fetch_add(before - limit, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
-        self.try_acquire_many(1)
-    }
-
-    fn try_acquire_many(&self, count: u32) -> Option<OwnedSemaphorePermit> {
-        loop {
-            let permit = Arc::clone(&self.free).try_acquire_many_owned(count).ok()?;
-            if let Some(permit) = self.unless_excess(permit) {
-                return Some(permit);
-            }
-        }
-    }
-
-    async fn acquire_many(&self, count: u32) -> Option<OwnedSemaphorePermit> {
-        loop {
-            let permit = Arc::clone(&self.free)
-                .acquire_many_owned(count)
-                .await
-                .ok()?;
-            if let Some(permit) = self.unless_excess(permit) {
-                return Some(permit);
-            }
-        }
-    }
-
-    /// Retires one of these permits if there are too many, and otherwise returns them.
-    fn unless_excess(&self, mut permit: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
-        let one_less = |excess: usize| excess.checked_sub(1);
-        let retired = self
-            .excess
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
-        if retired.is_err() {
-            return Some(permit);
-        }
-        permit.split(1)?.forget();
-        None
-    }
-
-    /// One service's share of the permits.
-    fn share(&self) -> usize {
-        self.limit.load(Ordering::Relaxed).div_ceil(2)
-    }
-}
-
-/// The permits that a service may take.
+/// The permits that a service or a library may take.
 #[derive(Debug)]
 pub(crate) struct Instances {
-    /// The permits of this service alone.
-    own: Permits,
-    /// The node's permits, which all guests share.
-    node: Arc<Permits>,
+    /// The permits of this container alone.
+    own: Arc<Semaphore>,
+    node: Budget,
+    owner: Owner,
     /// How many permits of each kind one instance takes.
     weight: u32,
 }
@@ -91,59 +25,62 @@ pub(crate) struct Instances {
 #[derive(Debug)]
 pub(crate) struct Permit {
     _own: OwnedSemaphorePermit,
-    _node: OwnedSemaphorePermit,
+    _node: Guard,
 }
 
-impl Instances {
-    /// Creates the permits for a new service.
-    pub(crate) fn new(node: &Arc<Permits>) -> Self {
-        Self {
-            own: Permits::new(node.share()),
-            node: Arc::clone(node),
-            weight: 1,
-        }
-    }
+/// A pod cannot have another instance. The text says who holds them.
+#[derive(Debug, thiserror::Error)]
+#[error("the namespace has used up its share of {0}")]
+pub struct InstanceShortage(String);
 
-    /// Makes each instance take several of the node's permits, but no more than the service's
-    /// share, so that it can also run on a small node.
-    pub(crate) fn with_weight(self, weight: u32) -> Self {
-        let share = u32::try_from(self.node.share()).unwrap_or(u32::MAX);
+impl Instances {
+    /// Each instance takes `weight` permits, but no more than the container may have, so that it
+    /// can also run on a small node.
+    pub(crate) fn new(node: &Budget, owner: &Owner, weight: u32) -> Self {
+        let half = node.limit().div_ceil(2) as u32;
         Self {
-            weight: weight.min(share),
-            ..self
+            own: Arc::new(Semaphore::new(half as usize)),
+            node: node.clone(),
+            owner: owner.clone(),
+            weight: weight.min(half),
         }
     }
 
     pub(crate) fn try_acquire(&self) -> Option<Permit> {
+        let own = Arc::clone(&self.own);
         Some(Permit {
-            _own: self.own().try_acquire_many(self.weight)?,
-            _node: self.node.try_acquire_many(self.weight)?,
+            _own: own.try_acquire_many_owned(self.weight).ok()?,
+            _node: self.node.try_take(&self.owner, self.weight.into()).ok()?,
         })
     }
 
-    /// Waits for a permit. Returns `None` if the node is shutting down.
+    /// Waits for a permit. Returns `None` if the pod is gone.
     pub(crate) async fn acquire(&self) -> Option<Permit> {
-        // Acquire the service's own permit first, so that no node permit is held while waiting for
-        // it.
+        let own = Arc::clone(&self.own);
+        // In this order, none of the node's permits is held during a wait.
         Some(Permit {
-            _own: self.own().acquire_many(self.weight).await?,
-            _node: self.node.acquire_many(self.weight).await?,
+            _own: own.acquire_many_owned(self.weight).await.ok()?,
+            _node: self.node.take(&self.owner, self.weight.into()).await.ok()?,
         })
     }
 
-    /// Returns whether at most a quarter of the node's permits is free. Idle instances should then
-    /// make room.
+    /// Returns whether the namespace has little left. Its idle instances should then make room.
     pub(crate) fn are_scarce(&self) -> bool {
-        let excess = self.node.excess.load(Ordering::Relaxed);
-        let free = self.node.free.available_permits().saturating_sub(excess);
-        free <= self.node.limit.load(Ordering::Relaxed) / 4
+        self.node.available(&self.owner) <= self.node.limit() / SCARCE_DIVISOR
     }
 
-    /// Returns the service's own permits, after capping them at its share of the node's current
-    /// total.
-    fn own(&self) -> &Permits {
-        self.own.lower_to(self.node.share());
-        &self.own
+    /// Returns whether the namespace has no room for one of these instances.
+    pub(crate) fn are_exhausted(&self) -> bool {
+        self.node.available(&self.owner) < u64::from(self.weight)
+    }
+
+    /// Returns whether the pod has any instance.
+    pub(crate) fn has_any(&self) -> bool {
+        self.node.held_by(&self.owner) > 0
+    }
+
+    pub(crate) fn shortage(&self) -> InstanceShortage {
+        InstanceShortage(self.node.report().describe_queue())
     }
 }
 
@@ -151,47 +88,29 @@ impl Instances {
 mod tests {
     use super::*;
 
+    fn service(node: &Budget, namespace: &str, weight: u32) -> Instances {
+        Instances::new(node, &Owner::pod(namespace, "web"), weight)
+    }
+
     fn taken(service: &Instances) -> Vec<Permit> {
         std::iter::from_fn(|| service.try_acquire()).collect()
     }
 
-    #[tokio::test]
-    async fn a_service_at_its_limit_leaves_permits_for_others() {
-        let node = Arc::new(Permits::new(4));
-        let greedy = Instances::new(&node);
-        let other = Instances::new(&node);
-        let taken = taken(&greedy);
-        assert_eq!((taken.len(), node.free.available_permits()), (2, 2));
-        assert!(other.acquire().await.is_some());
-        drop(taken);
-        assert!(greedy.try_acquire().is_some());
+    #[test]
+    fn a_service_leaves_permits_for_its_namespace_and_that_for_the_others() {
+        let node = Budget::new(INSTANCES, 1_000);
+        let greedy = [(); 3].map(|()| service(&node, "lab", 1));
+        let permits = greedy.each_ref().map(taken);
+        assert_eq!(permits.each_ref().map(Vec::len), [500, 250, 0]);
+        let other = service(&node, "shop", 1);
+        assert!(greedy[0].are_scarce() && !other.are_scarce());
+        assert_eq!(taken(&other).len(), 187);
     }
 
     #[test]
     fn a_heavy_instance_takes_several_permits_but_fits_a_small_node() {
-        let node = Arc::new(Permits::new(20));
-        assert_eq!(taken(&Instances::new(&node).with_weight(3)).len(), 3);
-        assert_eq!(taken(&Instances::new(&node).with_weight(32)).len(), 1);
-    }
-
-    #[test]
-    fn a_lower_limit_holds_after_the_permits_in_use_come_back() {
-        let node = Permits::new(10);
-        let take_all = || std::iter::from_fn(|| node.try_acquire()).collect::<Vec<_>>();
-        let in_use = take_all();
-        node.lower_to(4);
-        drop(in_use);
-        assert_eq!(take_all().len(), 4);
-    }
-
-    #[test]
-    fn lowering_the_limit_twice_has_no_further_effect() {
-        let node = Arc::new(Permits::new(10));
-        let before = Instances::new(&node);
-        node.lower_to(4);
-        node.lower_to(4);
-        let taken = [taken(&before), taken(&Instances::new(&node))];
-        assert_eq!(taken.each_ref().map(Vec::len), [2, 2]);
-        assert!(node.try_acquire().is_none());
+        let node = Budget::new(INSTANCES, 20);
+        assert_eq!(taken(&service(&node, "lab", 3)).len(), 3);
+        assert_eq!(taken(&service(&node, "lab", 32)).len(), 1);
     }
 }

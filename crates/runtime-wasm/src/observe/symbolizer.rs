@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_os::task::spawn_blocking;
+use coracle_runtime::budget::{Budget, Owner, Resource};
 use parking_lot::Mutex;
 use wasmtime::WasmBacktrace;
 
@@ -44,12 +45,21 @@ struct Cached {
 }
 
 /// Finds the symbols of a node's stacks.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Symbolizer {
-    /// Held during a lookup, which has a whole image in memory.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Held during a lookup, which has a whole image in memory. Namespaces take turns.
+    turn: Budget,
     /// Oldest first.
     cache: Mutex<VecDeque<Cached>>,
+}
+
+impl Default for Symbolizer {
+    fn default() -> Self {
+        Self {
+            turn: Budget::new(Resource::counted("symbol lookups"), 1),
+            cache: Mutex::default(),
+        }
+    }
 }
 
 impl Symbolizer {
@@ -65,6 +75,7 @@ impl Symbolizer {
     /// Call this on the I/O threads, because a blocking thread inherits its creator's priority.
     pub(crate) async fn symbols(
         self: &Arc<Self>,
+        owner: &Owner,
         stack: Stack,
         read_binary: impl FnOnce(&str) -> Option<Bytes> + Send + 'static,
     ) -> Option<Arc<Symbols>> {
@@ -73,10 +84,7 @@ impl Symbolizer {
         }
         let this = Arc::clone(self);
         let lookup = async move {
-            let turn = Arc::clone(&this.turn).lock_owned().await;
             let work = move || {
-                // The turn lasts as long as the work, even if nobody waits for it any more.
-                let _turn = turn;
                 // Another replica may have had the same stack looked up in the meantime.
                 if let Some(symbols) = this.cached(&stack) {
                     return Some(symbols);
@@ -86,7 +94,9 @@ impl Symbolizer {
                 this.remember(stack, Arc::clone(&symbols));
                 Some(symbols)
             };
-            spawn_blocking(work).await.ok()?
+            spawn_blocking(self.turn.charged(owner, work).await)
+                .await
+                .ok()?
         };
         tokio::time::timeout(WAIT_MAX, lookup).await.ok()?
     }

@@ -14,7 +14,7 @@ use coracle_runtime::{ContainerId, ContainerSpec, RuntimeEvent, Sandbox};
 use coracle_sandbox::pod_files::one_component;
 
 use super::error::{ApplicationError, PodError, truncate};
-use super::{PodWorker, blocking, is_denied, resolve_program};
+use super::{PodWorker, is_denied, resolve_program};
 use crate::compiler::program::Program;
 use crate::container::guest::environment::{Environment, Stdio};
 use crate::container::platform::{ContainerHandle, Platform};
@@ -54,14 +54,15 @@ impl PodWorker {
         let owned_spec = spec.clone();
         let stored = image.clone();
         let variables = env.clone();
-        let application = blocking(move || {
-            let loaded = load(&own, &stored, &owned_spec, &variables, &dir, &mounts);
-            loaded.map_err(|cause| PodError::Application {
-                image: owned_spec.image.clone(),
-                cause,
+        let application = self
+            .blocking(move || {
+                let loaded = load(&own, &stored, &owned_spec, &variables, &dir, &mounts);
+                loaded.map_err(|cause| PodError::Application {
+                    image: owned_spec.image.clone(),
+                    cause,
+                })
             })
-        })
-        .await?;
+            .await?;
         account.instance_memory_max = application.instance_memory_max;
         // Compile every component first, because that can update the account that they all share.
         let mut programs = Vec::new();
@@ -204,7 +205,8 @@ impl PodWorker {
         account: &mut Account,
     ) -> Result<Arc<Program>, PodError> {
         let file = content_name(&component.program).ok_or(PodError::InvalidDigest)?;
-        let chosen = resolve_program(&self.shared, image.clone(), &file, "/", &[]).await?;
+        let chosen =
+            resolve_program(&self.shared, self.owner(), image.clone(), &file, "/", &[]).await?;
         let program = self.program(spec, &chosen, metering, account).await?;
         if let Some(mismatch) = &program.link_error {
             return Err(PodError::Link(mismatch.clone()));

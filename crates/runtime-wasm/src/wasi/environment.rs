@@ -92,7 +92,7 @@ impl WasiEnvironment {
                 wasmtime::Error::new(error)
                     .context(format!("cannot open the volume at {}", preopen.guest))
             })?;
-            let mut dir = filesystem::directory(dir, preopen.read_only, true);
+            let mut dir = filesystem::directory(dir, preopen.read_only);
             // Instances share one descriptor, so that a service's open requests do not use up its
             // pod's budget.
             let mut in_use = preopen.directory.in_use.lock();

@@ -526,7 +526,7 @@ impl Call {
             self.meter = path.meter;
             return Ok((dir, path.path));
         }
-        let found = for_wasmtime(path.locate(&guest.wasi_env.mounts, access)?, true)?;
+        let found = for_wasmtime(path.locate(&guest.wasi_env.mounts, access)?)?;
         self.meter = found.meter;
         // wasmtime takes the directory as a resource, so keep it in the guest's table until
         // `finish`.
@@ -612,28 +612,27 @@ struct Resolved {
     meter: Option<Meter>,
 }
 
-/// Converts a location for wasmtime. If `blocks` is true, calls on the directory may block their
-/// thread.
-fn for_wasmtime(found: Location, blocks: bool) -> io::Result<Resolved> {
+/// Converts a location for wasmtime.
+fn for_wasmtime(found: Location) -> io::Result<Resolved> {
     let name = found
         .name
         .into_string()
         .map_err(|_| io::Error::from_raw_os_error(coracle_os::errno::EILSEQ))?;
     Ok(Resolved {
-        dir: Descriptor::Dir(directory(found.dir, found.read_only, blocks)),
+        dir: Descriptor::Dir(directory(found.dir, found.read_only)),
         name,
         meter: found.meter,
     })
 }
 
-/// Wraps an open directory in wasmtime's descriptor type.
-pub(crate) fn directory(dir: cap_std::fs::Dir, read_only: bool, blocks: bool) -> Dir {
+/// Wraps an open directory in wasmtime's descriptor type. Calls on it block their thread.
+pub(crate) fn directory(dir: cap_std::fs::Dir, read_only: bool) -> Dir {
     let (perms, mode) = if read_only {
         (FsPerms::ReadOnly, OpenMode::READ)
     } else {
         (FsPerms::ReadWrite, OpenMode::READ | OpenMode::WRITE)
     };
-    Dir::new(dir.into_std_file(), perms, mode, blocks)
+    Dir::new(dir.into_std_file(), perms, mode, true)
 }
 
 /// Finds the descriptor that wasmtime has just opened. It is the only one to which the budget holds

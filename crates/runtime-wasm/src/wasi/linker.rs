@@ -72,20 +72,23 @@ fn add_forwarded_wasi1(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result
         random_get(buffer: i32, len: i32);
         sched_yield();
     }
+    // Each row has a function, and its arguments after the descriptor.
     macro_rules! forward_async {
         ($($name:ident($($argument:ident: $type:ty),*);)*) => {$(
-            linker.func_wrap_async(MODULE, stringify!($name), |mut caller, ($($argument,)*): ($($type,)*)| {
+            linker.func_wrap_async(MODULE, stringify!($name), |mut caller, (fd, $($argument),*): (i32, $($type),*)| {
                 Box::new(async move {
                     let export = caller.get_export("memory");
                     let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
-                    abi::$name(&mut guest.wasi, &mut memory, $($argument),*).await
+                    let prepared = guest.module_files.prepare_call(fd);
+                    prepared.await;
+                    abi::$name(&mut guest.wasi, &mut memory, fd, $($argument),*).await
                 })
             })?;
         )*};
     }
     forward_async! {
-        fd_advise(fd: i32, offset: i64, len: i64, advice: i32);
-        fd_seek(fd: i32, offset: i64, whence: i32, out: i32);
+        fd_advise(offset: i64, len: i64, advice: i32);
+        fd_seek(offset: i64, whence: i32, out: i32);
     }
     Ok(())
 }

@@ -26,4 +26,5 @@ mod sockets;
 mod standard_library;
 mod support;
 mod terminal;
+mod threads;
 mod wasi3;

@@ -80,11 +80,19 @@ impl Owner {
         Self::new("claim", namespace, name)
     }
 
-    /// The owner of work on an image that no pod is waiting for. An uploaded image belongs to its
-    /// namespace.
+    /// The owner of work on an image that no pod is waiting for. An uploaded image or a plugin
+    /// belongs to its namespace.
     pub fn image(canonical: &str) -> Self {
         let namespace = namespace_of_image(canonical).unwrap_or_default();
         Self::new("image", namespace, canonical)
+    }
+
+    /// Returns an owner of the same name that does not end with this one.
+    pub(super) fn lasting(&self) -> Self {
+        Self {
+            name: Arc::clone(&self.name),
+            life: Arc::default(),
+        }
     }
 
     pub fn name(&self) -> &Arc<OwnerName> {

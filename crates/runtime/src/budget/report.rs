@@ -3,10 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write as _};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+use super::state::State;
 use super::{Budget, OwnerName, Resource, SpareMemory};
 
 /// How many namespaces the description of a queue names.
@@ -92,12 +93,36 @@ fn largest_first<K: Ord>(amounts: impl IntoIterator<Item = (K, u64)>) -> Vec<(K,
 #[derive(Clone, Debug, Default)]
 pub struct Budgets(Arc<Mutex<Listed>>);
 
-/// Both maps are keyed by the resource's name.
+/// The maps are keyed by the resource's name.
 #[derive(Debug, Default)]
 struct Listed {
     budgets: BTreeMap<&'static str, Budget>,
     ledgers: BTreeMap<&'static str, Arc<dyn Ledger>>,
+    parts: BTreeMap<&'static str, Arc<Parts>>,
     spare_memory: SpareMemory,
+}
+
+/// The budgets of a resource of which each node has its own.
+#[derive(Debug)]
+struct Parts {
+    resource: Resource,
+    states: Mutex<Vec<Weak<Mutex<State>>>>,
+}
+
+impl Ledger for Parts {
+    fn report(&self) -> Report {
+        let states = self.states.lock();
+        let live = states.iter().filter_map(Weak::upgrade);
+        let reports: Vec<Report> = live.map(|state| state.lock().report()).collect();
+        let limit = reports.iter().map(|report| report.limit).sum();
+        let waiting = reports.iter().map(|report| report.waiting).sum();
+        let holders = reports.into_iter().flat_map(|report| report.holders);
+        let amounts = holders.map(|holder| (holder.owner, holder.amount));
+        Report {
+            waiting,
+            ..Report::new(self.resource, limit, amounts)
+        }
+    }
 }
 
 impl Budgets {
@@ -110,6 +135,29 @@ impl Budgets {
         listed
             .ledgers
             .insert(resource.name, Arc::new(budget.clone()));
+        budget
+    }
+
+    /// Lists a budget that belongs to one node, for as long as it exists. The report has the sum
+    /// of all nodes.
+    pub fn add_part(&self, budget: &Budget) {
+        let resource = budget.report().resource;
+        let new = || {
+            let states = Mutex::default();
+            Arc::new(Parts { resource, states })
+        };
+        let mut listed = self.0.lock();
+        let parts = Arc::clone(listed.parts.entry(resource.name).or_insert_with(new));
+        listed.ledgers.insert(resource.name, parts.clone());
+        let mut states = parts.states.lock();
+        states.retain(|state| state.strong_count() > 0);
+        states.push(Arc::downgrade(&budget.0));
+    }
+
+    /// Creates a budget for one node, and [lists it](Self::add_part).
+    pub fn part(&self, resource: Resource, limit: u64) -> Budget {
+        let budget = Budget::new(resource, limit);
+        self.add_part(&budget);
         budget
     }
 

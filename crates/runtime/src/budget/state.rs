@@ -70,13 +70,18 @@ impl State {
     pub(super) fn available(&self, owner: &OwnerName) -> u64 {
         let namespace = self.namespaces.get(&owner.namespace);
         let held = namespace.map_or(0, |namespace| namespace.held);
-        let left = self.limit.saturating_sub(self.used - held);
-        let for_namespace = share_of(left).saturating_sub(held);
+        let for_namespace = self.room_beside(held);
         let for_owner = self.resource.owner_max.saturating_sub(self.held_by(owner));
         for_namespace.min(for_owner)
     }
 
-    fn held_by(&self, owner: &OwnerName) -> u64 {
+    /// Returns how much more a namespace may take if it holds this amount.
+    fn room_beside(&self, held: u64) -> u64 {
+        let left = self.limit.saturating_sub(self.used - held);
+        share_of(left).saturating_sub(held)
+    }
+
+    pub(super) fn held_by(&self, owner: &OwnerName) -> u64 {
         self.held.get(owner).copied().unwrap_or(0)
     }
 
@@ -207,7 +212,24 @@ impl State {
 
     /// Chooses among the owners' first requests. One that does not fit keeps no other owner waiting.
     fn next(&self) -> Option<(Arc<OwnerName>, Ticket)> {
-        let candidates = self.queues.iter().filter_map(|(owner, queue)| {
+        if self.queues.is_empty() {
+            return None;
+        }
+        // The long queue of a full namespace must not slow down every release of the others.
+        let with_room = self
+            .namespaces
+            .iter()
+            .filter(|(_, namespace)| namespace.waiting > 0 && self.room_beside(namespace.held) > 0);
+        let queues = with_room.flat_map(|(name, _)| {
+            let first = OwnerName {
+                namespace: Arc::clone(name),
+                kind: "",
+                name: String::new(),
+            };
+            let from_first = self.queues.range::<OwnerName, _>(first..);
+            from_first.take_while(move |(owner, _)| owner.namespace == *name)
+        });
+        let candidates = queues.filter_map(|(owner, queue)| {
             let (ticket, waiter) = queue.first_key_value()?;
             let namespace = self.namespaces.get(&owner.namespace)?;
             let precedence = Precedence {

@@ -181,3 +181,28 @@ fn a_report_names_the_largest_holders_and_a_queue_only_their_namespaces() {
         "the node's pull slots (6): namespace shop holds 4, namespace lab holds 2"
     );
 }
+
+#[test]
+fn the_report_adds_up_the_parts_of_the_nodes_that_still_exist() {
+    let budgets = Budgets::default();
+    let owner = Owner::pod("shop", "web");
+    let first = take_all(&budgets.part(SLOTS, 4), &owner);
+    let _second = take_all(&budgets.part(SLOTS, 8), &owner);
+    let amounts = || [budgets.report()[0].used, budgets.report()[0].limit];
+    assert_eq!(amounts(), [9, 12]);
+    drop(first);
+    assert_eq!(amounts(), [6, 8]);
+}
+
+#[test]
+fn charged_work_holds_its_slot_until_it_has_run_even_if_its_owner_has_ended() {
+    let budget = Budget::new(SLOTS, 1);
+    let owner = Owner::pod("shop", "web");
+    owner.end();
+    let inside = budget.clone();
+    let mut charging = pin!(budget.charged(&owner, move || inside.report().used));
+    let Poll::Ready(work) = poll(&mut charging) else {
+        panic!("the slot is free");
+    };
+    assert_eq!([work(), budget.report().used], [1, 0]);
+}

@@ -89,9 +89,8 @@ impl Environment {
                     .stderr(stderr.clone());
             }
         }
-        // A component with files runs on a thread that may block on them, and an inline runtime
-        // must use no other thread.
-        builder.allow_blocking_current_thread(!code.is_module() || shared.inline.is_some());
+        // A guest with files runs on a thread that may block on them, and that counts for its pod.
+        builder.allow_blocking_current_thread(true);
         // Guests must never reach the operating system's network directly.
         builder
             .allow_tcp(false)

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coracle_os::task::spawn_blocking;
+use coracle_runtime::budget::{Budget, Owner};
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use http::{Request, Response, StatusCode};
@@ -101,7 +102,11 @@ impl Service {
                         .boxed_unsync()
                 });
             }
-            Route::File(response) => return response.map(file_body),
+            Route::File(response) => {
+                let threads = self.shared.file_threads.clone();
+                let owner = self.container.account.memory.owner().clone();
+                return response.map(|path| file_body(path, threads, owner));
+            }
         };
         // A component that only has triggers is a library, and handles no requests.
         match component.filter(|component| !component.container.program().is_library()) {
@@ -138,12 +143,15 @@ impl Components for Service {
 
 /// Returns a body with a file's contents. A slow client holds no file descriptor, because the file
 /// is opened for each chunk.
-fn file_body(path: PathBuf) -> WasiBody {
+fn file_body(path: PathBuf, threads: Budget, owner: Owner) -> WasiBody {
     let path: Arc<Path> = path.into();
     let chunks = stream::try_unfold(0, move |offset: u64| {
         let path = Arc::clone(&path);
+        let threads = threads.clone();
+        let owner = owner.clone();
         async move {
-            let chunk = spawn_blocking(move || read_chunk(&path, offset)).await??;
+            let read = move || read_chunk(&path, offset);
+            let chunk = spawn_blocking(threads.charged(&owner, read).await).await??;
             let next = offset + chunk.len() as u64;
             io::Result::Ok((!chunk.is_empty()).then(|| (Frame::data(chunk), next)))
         }

@@ -8,10 +8,10 @@
 pub(crate) mod descriptors;
 pub(crate) mod virtual_time;
 
+use std::future::poll_fn;
 use std::io;
 use std::sync::{Arc, Weak};
 
-use coracle_os::task::is_inline;
 use coracle_sandbox::usage::{Meter, SyncScope};
 use wasmtime::Linker;
 use wasmtime_wasi::WasiView as _;
@@ -29,6 +29,7 @@ use self::descriptors::{
 use super::changes::{Dated, GuestPath, Metered, NameChange, OpenRequest};
 use super::{file_of, for_wasmtime, just_opened, wasi2_code};
 use crate::container::guest::{Guest, PodGuest};
+use crate::cpu::slices;
 use crate::volume::{Access, OPEN_ATTEMPTS_MAX, PATH_MAX};
 use crate::wasi::sockets::wasi1::{MODULE, enter, errno};
 
@@ -43,6 +44,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
         ($name:ident($($argument:ident: $type:ty),*), |$guest:ident, $memory:ident| $body:expr) => {
             linker.func_wrap_async(MODULE, stringify!($name), |mut caller, ($($argument,)*): ($($type,)*)| {
                 Box::new(async move {
+                    slices::has_files().await;
                     let export = caller.get_export("memory");
                     let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
                     let $guest: &mut PodGuest = guest;
@@ -188,12 +190,11 @@ async fn save_times(guest: &mut PodGuest, dated: Dated) -> Result<(), Error> {
         .map_err(|error| error_of(guest, &error))
 }
 
-/// Runs file operations on a blocking thread. An inline runtime runs them within the guest's call.
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    if is_inline() {
-        return work();
-    }
-    wasmtime_wasi::runtime::spawn_blocking(work).await
+/// Runs file operations on the guest's own thread, which counts for its pod for as long as they
+/// block. A call with many of them yields in between.
+async fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    poll_fn(|cx| slices::poll_yield(cx)).await;
+    work()
 }
 
 /// Returns a copy of a descriptor, for which wasmtime uses no other thread.
@@ -283,9 +284,7 @@ async fn open(
         open_existing(guest, memory, arguments, &path).await?
     };
     let entry = just_opened(guest.wasi.ctx().table).ok_or(Errno::Badf)?;
-    if is_inline() {
-        *entry = without_threads(entry).map_err(|error| Error::trap(error.into()))?;
-    }
+    *entry = without_threads(entry).map_err(|error| Error::trap(error.into()))?;
     let descriptor = entry.clone();
     permit.keep_for(file_of(&descriptor));
     let metered = match Metered::new(&descriptor, meter) {
@@ -467,8 +466,7 @@ impl<'a, 'memory> Call<'a, 'memory> {
         access: Access,
     ) -> Result<(i32, i32, i32), Error> {
         let mounts = Arc::clone(&self.guest.wasi_env.mounts);
-        let blocks = is_inline();
-        let found = run_blocking(move || for_wasmtime(path.locate(&mounts, access)?, blocks)).await;
+        let found = run_blocking(move || for_wasmtime(path.locate(&mounts, access)?)).await;
         let found = found.map_err(|error| error_of(self.guest, &error))?;
         self.meter = found.meter;
         // Get a descriptor number by opening `.`, then swap the resolved directory into its table

@@ -11,7 +11,6 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-use coracle_os::task::is_inline;
 use wasmtime::{AsContextMut as _, Caller, Extern, Linker};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::types::{
@@ -25,11 +24,12 @@ use wiggle::{GuestMemory, GuestPtr, GuestType as _};
 pub(crate) use self::descriptors::Descriptors;
 use self::descriptors::{Call, is_socket, pointer};
 use crate::container::guest::Guest;
+use crate::cpu::slices;
 use crate::wasi::filesystem::wasi1::descriptors::{self as files, ModuleFiles};
 
 /// The module that guests import WASI 0.1 from.
 pub(crate) const MODULE: &str = "wasi_snapshot_preview1";
-/// The maximum number of subscriptions in a `poll_oneoff` call that includes sockets.
+/// The maximum number of subscriptions in a `poll_oneoff` call.
 const SUBSCRIPTIONS_MAX: u32 = 16_384;
 
 /// Links the functions of WASI 0.1 that apply to sockets.
@@ -44,6 +44,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
                     let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
                     let guest = &mut **guest;
                     if !is_socket(fd as u32) {
+                        guest.module_files.prepare_call(fd).await;
                         return $others::$name(&mut (*guest)$(.$state)?, &mut memory, fd, $($argument),*)$(.$theirs)?;
                     }
                     let mut call = Call { open: &mut guest.descriptors, net: &guest.network, memory, fd: fd as u32 };
@@ -71,6 +72,11 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
             Box::new(async move {
                 let export = caller.get_export("memory");
                 let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+                if count as u32 > SUBSCRIPTIONS_MAX {
+                    return Ok(Errno::Inval as i32);
+                }
+                // A server that has read its configuration should not need a thread of its own.
+                slices::leave_files();
                 let first = pointer(requested);
                 let Some(read) = with_own(&memory, &guest.module_files, first, count as u32) else {
                     return abi::poll_oneoff(
@@ -131,19 +137,19 @@ fn socket_of(subscription: &Subscription) -> Option<(u32, Eventtype)> {
     is_socket(fd).then_some((fd, kind))
 }
 
-/// Returns whether an inline runtime's guest waits to read a file. That is always ready, but
-/// wasmtime would find out on another thread.
-fn is_inline_file_read(subscription: &Subscription, files: &ModuleFiles) -> bool {
+/// Returns whether a guest waits to read a file. That is always ready, but wasmtime would find out
+/// on another thread, which no budget counts.
+fn is_file_read(subscription: &Subscription, files: &ModuleFiles) -> bool {
     let SubscriptionU::FdRead(on) = &subscription.u else {
         return false;
     };
     let descriptor = files.descriptor(on.file_descriptor.into());
-    matches!(descriptor, Some(Descriptor::File(_))) && is_inline()
+    matches!(descriptor, Some(Descriptor::File(_)))
 }
 
 /// Returns whether this module handles a subscription, instead of wasmtime.
 fn is_own(subscription: &Subscription, files: &ModuleFiles) -> bool {
-    socket_of(subscription).is_some() || is_inline_file_read(subscription, files)
+    socket_of(subscription).is_some() || is_file_read(subscription, files)
 }
 
 /// Reads a call's subscriptions if this module handles any of them. Otherwise returns `None`, which
@@ -155,10 +161,9 @@ fn with_own(
     count: u32,
 ) -> Option<Vec<Subscription>> {
     let read = |index: u32| memory.read(first.add(index).ok()?).ok();
-    if count > SUBSCRIPTIONS_MAX
-        || (0..count)
-            .map_while(read)
-            .all(|requested| !is_own(&requested, files))
+    if (0..count)
+        .map_while(read)
+        .all(|requested| !is_own(&requested, files))
     {
         return None;
     }
@@ -185,7 +190,7 @@ async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec
                     type_,
                     guest.descriptors.poll_ready(&guest.network, fd, type_, cx),
                 ),
-                None if is_inline_file_read(requested, &guest.module_files) => {
+                None if is_file_read(requested, &guest.module_files) => {
                     (Eventtype::FdRead, Poll::Ready(Errno::Success))
                 }
                 None => continue,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::sync::Arc;
 
-use coracle_sandbox::usage::{FileReader, Meter, Position, SyncScope};
+use coracle_sandbox::usage::{Meter, Position, SyncScope};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::types::{Ciovec, Errno, Error, Fdflags, Whence};
 use wasmtime_wasi::p1::wasi_snapshot_preview1::{
@@ -18,6 +18,7 @@ use wiggle::{GuestMemory, GuestPtr};
 
 use super::{SUCCESS, error_of, run_blocking, save_times, virtual_time};
 use crate::container::guest::PodGuest;
+use crate::cpu::slices;
 use crate::wasi::filesystem::changes::{Dated, GuestPath, Metered, Writer};
 use crate::wasi::filesystem::sync::SyncCall;
 use crate::wasi::sockets::wasi1::errno;
@@ -61,6 +62,13 @@ impl ModuleFiles {
     /// Returns `None` for a standard stream or a socket too.
     pub(crate) fn descriptor(&self, fd: i32) -> Option<&Descriptor> {
         self.0.get(&fd).map(|open| &open.descriptor)
+    }
+
+    /// Moves the guest to a thread that may block, if a call on this descriptor needs one.
+    pub(crate) async fn prepare_call(&self, fd: i32) {
+        if self.0.contains_key(&fd) {
+            slices::has_files().await;
+        }
     }
 
     /// Returns the meter of a descriptor's mount.
@@ -179,12 +187,8 @@ pub(super) async fn fd_sync(
     let platform = &guest.network.platform;
     let call = SyncCall::new(&open.metered, &open.descriptor, scope, platform);
     let permit = call.wait().await;
-    // The thread keeps the permit, because it outlives a guest that is killed meanwhile.
-    let synced = run_blocking(move || {
-        let _permit = permit;
-        call.execute()
-    });
-    let synced = synced.await;
+    let synced = call.execute();
+    drop(permit);
     let delay = guest.after_sync();
     delay.await;
     errno(synced.map_err(|error| error_of(guest, &error)))
@@ -273,20 +277,12 @@ async fn read(
     let mut total = 0;
     while total < buf_len {
         let wanted = (buf_len - total).min(CHUNK_BYTES_MAX) as usize;
-        let chunk = run_blocking(move || Chunk {
-            count: reader.read(&mut bytes[..wanted]),
-            reader,
-            bytes,
-        });
-        let chunk = chunk.await;
-        let count = match chunk.count {
+        let count = match run_blocking(|| reader.read(&mut bytes[..wanted])).await {
             Ok(count) => count,
             Err(error) if total == 0 => return Err(error_of(guest, &error)),
             // Report a short read. The guest gets the error when it reads the rest.
             Err(_) => break,
         };
-        reader = chunk.reader;
-        bytes = chunk.bytes;
         memory.copy_from_slice(&bytes[..count], buf.add(total)?.as_array(count as u32))?;
         total += count as u32;
         if count < wanted {
@@ -294,13 +290,6 @@ async fn read(
         }
     }
     Ok(total)
-}
-
-/// The result of one read on a blocking thread, with what the next one needs.
-struct Chunk {
-    count: io::Result<usize>,
-    reader: FileReader,
-    bytes: Vec<u8>,
 }
 
 pub(crate) async fn fd_write(
