@@ -11,6 +11,7 @@ mod pressure;
 mod restarts;
 mod slices;
 mod synchronous;
+mod tenants;
 
 use std::sync::Arc;
 use std::thread::ThreadId;

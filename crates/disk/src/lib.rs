@@ -28,7 +28,7 @@ pub use data_directory::{
 pub use durable::{NewFile, move_into_place, remove_durably, write_file};
 pub use error::{Error, ErrorKind, Remedy};
 pub use memory_disk::MemoryDisk;
-pub use seal::Sealer;
+pub use seal::{IMAGE_STORE, OpenError, SEALED_IMAGES, Sealer};
 pub use wal::{
     Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Timed, Wal, lock, open, prepare,
     reset_to_snapshot,

@@ -22,6 +22,11 @@ mod correct;
 
 pub(crate) use correct::open_correcting;
 
+/// The image store, within a member's directory.
+pub const IMAGE_STORE: &str = "wasm/images";
+/// The directory of that store whose files are encrypted with the member's keys.
+pub const SEALED_IMAGES: &str = "sealed";
+
 /// The format version of a ciphertext. Newer versions are rejected.
 const FORMAT: u8 = 1;
 pub(crate) const SALT: usize = 16;
@@ -49,7 +54,7 @@ struct Key {
 
 /// The reason why decryption failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum OpenError {
+pub enum OpenError {
     /// The bytes were modified, or are not a ciphertext for this purpose.
     #[error("it is damaged, or was not sealed for this place")]
     Damaged,
@@ -123,6 +128,18 @@ impl Sealer {
         }
     }
 
+    /// Derives a key from secret contents, for data that is computed from them. Whoever has the
+    /// contents can decrypt it, but their digest does not reveal the key.
+    pub fn of_contents(contents: &[u8]) -> Self {
+        let label = hmac::Key::new(hmac::HMAC_SHA256, b"coracle key of contents");
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(hmac::sign(&label, contents).as_ref());
+        Self {
+            path: PathBuf::new(),
+            keys: vec![Key::new(bytes)],
+        }
+    }
+
     /// Returns a sealer whose key is no secret. It only detects damaged and misplaced data.
     pub(crate) fn without_secret() -> Self {
         Self {
@@ -137,7 +154,7 @@ impl Sealer {
     }
 
     /// Encrypts `plain` and ties it to `purpose`.
-    pub(crate) fn seal(&self, purpose: &str, plain: &[u8]) -> Vec<u8> {
+    pub fn seal(&self, purpose: &str, plain: &[u8]) -> Vec<u8> {
         self.seal_appended(purpose, plain.len(), |out| out.extend_from_slice(plain))
     }
 
@@ -168,7 +185,7 @@ impl Sealer {
     }
 
     /// Decrypts a message that was encrypted for the same purpose.
-    pub(crate) fn open(&self, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>, OpenError> {
+    pub fn open(&self, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>, OpenError> {
         match sealed.first() {
             Some(&FORMAT) if sealed.len() >= HEAD => {}
             Some(&newer) if newer > FORMAT => return Err(OpenError::Newer(newer)),

@@ -36,6 +36,11 @@ pub enum Error {
         /// The expected digest.
         digest: String,
     },
+    /// A program must be encrypted on disk, and the store was opened without the member's keys.
+    #[error(
+        "the image holds the secrets of a plugin, so only a running member can read or store it"
+    )]
+    NoKey,
     /// The name is not a valid image reference.
     #[error("invalid image name {name:?}: {reason}")]
     InvalidName {

@@ -37,5 +37,5 @@ pub use registry::{
 };
 #[cfg(feature = "registry")]
 pub use registry::{PushError, push};
-pub use store::{BuiltinImages, Image, ImageStore, check, to_binary};
+pub use store::{BuiltinImages, Image, ImageStore, check, is_secret, mark_as_secret, to_binary};
 pub use validate::{PROPOSALS, validate};

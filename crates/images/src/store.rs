@@ -2,6 +2,7 @@
 
 mod files;
 mod index;
+mod sealed;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,12 +14,14 @@ use std::{fmt, fs};
 use bytes::Bytes;
 use coracle_api::cluster::images::IMAGES_MAX;
 use coracle_base::Timestamp;
+use coracle_disk::{DataDirectory, SEALED_IMAGES};
 use coracle_runtime::{ImageAccess, Login, canonical_image_name, image_id};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
 use self::index::Index;
+pub use self::sealed::{is_secret, mark_as_secret};
 use self::verify::read_checked;
 use crate::digest::{builtin_digest, digest, digest_of};
 use crate::error::{Error, WasmError};
@@ -113,6 +116,8 @@ impl Image {
 pub struct ImageStore {
     /// The directory that holds the index, `blobs/` and `files/`, or `None` for an in-memory store.
     dir: Option<PathBuf>,
+    /// The same directory with the member's keys, if the store has them.
+    sealing: Option<DataDirectory>,
     builtin: Option<BuiltinImages>,
     inner: Mutex<Inner>,
     /// The digest and contents that an import is currently writing. They have their own lock,
@@ -163,10 +168,12 @@ impl ImageStore {
                 .map_err(Error::io("create", &blobs))?;
             inner.index = Index::open(dir)?;
             remove_orphans(&blobs, &inner.index);
+            remove_orphans(&dir.join(SEALED_IMAGES), &inner.index);
             files::tidy(dir, &inner)?;
         }
         Ok(Self {
             dir,
+            sealing: None,
             builtin,
             inner: Mutex::new(inner),
             arriving: Mutex::default(),
@@ -288,6 +295,9 @@ impl ImageStore {
 
     fn put(&self, inner: &mut Inner, digest: &str, binary: &[u8]) -> Result<(), Error> {
         if let Some(path) = self.blob_path(digest) {
+            if is_secret(binary) {
+                return self.write_sealed(digest, binary);
+            }
             return coracle_disk::write_file(&path, binary).map_err(Error::io("write", path));
         }
         inner.blobs.insert(digest.to_owned(), binary.into());
@@ -597,6 +607,11 @@ impl ImageStore {
         if let Some(bytes) = self.inner.lock().blobs.get(digest) {
             return Ok(Bytes::from_owner(Arc::clone(bytes)));
         }
+        if self.sealed_path(digest).is_some() {
+            return self
+                .read_sealed(digest)
+                .inspect_err(|_| self.forget_checks());
+        }
         // Several files may hold the same program, and any intact copy will do.
         let mut paths = self.chosen_paths(digest);
         paths.extend(self.blob_path(digest));
@@ -636,7 +651,7 @@ impl ImageStore {
         if !inner.is_builtin(digest) {
             inner.blobs.remove(digest);
         }
-        if let Some(path) = self.blob_path(digest)
+        if let Some(path) = self.sealed_path(digest).or_else(|| self.blob_path(digest))
             && let Err(error) = fs::remove_file(&path)
         {
             tracing::warn!(path = %path.display(), %error, "cannot remove an unused image");

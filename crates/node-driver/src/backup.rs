@@ -245,7 +245,7 @@ pub fn restore_backup(
         let mut images = None;
         let view = store.view();
         let taken = read_parts(file, &mut sections, &mut summary, |part, bytes| {
-            restore_part(new.path(), &view, &mut images, part, bytes)
+            restore_part(new, &view, &mut images, part, bytes)
         })?;
         point_volumes(&mut store, contents.term, &taken, &place);
         build(new, &contents, store)
@@ -257,12 +257,13 @@ pub fn restore_backup(
 /// changed. `images` keeps the directory's store open from the first image on, because opening it
 /// reads the whole index.
 fn restore_part(
-    root: &Path,
+    new: &DataDirectory,
     view: &View,
     images: &mut Option<ImageDirectory>,
     part: &Part,
     bytes: &mut BackupSections,
 ) -> io::Result<bool> {
+    let root = new.path();
     match part {
         Part::Image {
             name,
@@ -283,7 +284,7 @@ fn restore_part(
             }
             let store = match images {
                 Some(store) => store,
-                None => images.insert(ImageDirectory::open(root).map_err(io::Error::other)?),
+                None => images.insert(ImageDirectory::with_keys(new).map_err(io::Error::other)?),
             };
             store.restore(name, &file).map_err(io::Error::other)?;
         }

@@ -513,7 +513,7 @@ mod wasm {
     #[derive(Debug)]
     pub struct WasmSettings<'a> {
         /// The member's data directory, which holds the runtime's state.
-        pub directory: Option<&'a Path>,
+        pub directory: Option<&'a coracle_disk::DataDirectory>,
         /// The directory for compiled code, if there is no data directory.
         pub code_cache: Option<PathBuf>,
         pub compiler: Option<coracle_runtime_wasm::CompilerCommand>,
@@ -562,7 +562,7 @@ mod wasm {
             tracer,
         } = settings;
         let mut options = WasmOptions::default();
-        options.state_dir = directory.map(|directory| directory.join("wasm"));
+        options.state_dir = directory.map(|directory| directory.path().join("wasm"));
         options.code_cache = code_cache;
         options.compiler = compiler;
         // Each pod may need one instance for its container and another for a request, probe or
@@ -587,6 +587,12 @@ mod wasm {
         if !builtin.is_empty() {
             options.builtin_images = Some(Arc::new(move |name: &str| find(&builtin, name)));
         }
+        if let Some(directory) = directory
+            && options.images.is_none()
+        {
+            let store = ImageStore::of_member(directory, options.builtin_images.clone());
+            options.images = Some(Arc::new(store.map_err(|error| cannot_start(error.into()))?));
+        }
         WasmRuntime::new(options, host).map_err(|source| match source {
             coracle_runtime_wasm::Error::Interface(error) => {
                 Error::new(ErrorKind::Invalid, error.to_string())
@@ -594,12 +600,13 @@ mod wasm {
             coracle_runtime_wasm::Error::Stack(_) => {
                 Error::new(ErrorKind::Invalid, source.to_string())
             }
-            source => Error::new(
-                ErrorKind::Runtime,
-                "the WebAssembly runtime cannot be started",
-            )
-            .because(source),
+            source => cannot_start(source),
         })
+    }
+
+    fn cannot_start(source: coracle_runtime_wasm::Error) -> Error {
+        let message = "the WebAssembly runtime cannot be started";
+        Error::new(ErrorKind::Runtime, message).because(source)
     }
 
     fn find(images: &[Image], name: &str) -> Option<Arc<[u8]>> {
@@ -694,7 +701,31 @@ impl ImageDirectory {
     /// Fails if the directory is unusable, or if this build has no runtime that stores images.
     #[cfg(feature = "wasm")]
     pub fn open(data_dir: &std::path::Path) -> Result<Self, coracle_member_handle::Error> {
-        let directory = data_dir.join("wasm").join("images");
+        let directory = data_dir.join(coracle_disk::IMAGE_STORE);
+        Self::new(
+            data_dir,
+            coracle_images::ImageStore::open(Some(directory), None),
+        )
+    }
+
+    /// Like [`Self::open`], with the keys for images that hold secrets.
+    pub(crate) fn with_keys(
+        directory: &coracle_disk::DataDirectory,
+    ) -> Result<Self, coracle_member_handle::Error> {
+        #[cfg(feature = "wasm")]
+        return Self::new(
+            directory.path(),
+            coracle_images::ImageStore::of_member(directory, None),
+        );
+        #[cfg(not(feature = "wasm"))]
+        Self::open(directory.path())
+    }
+
+    #[cfg(feature = "wasm")]
+    fn new(
+        data_dir: &std::path::Path,
+        opened: Result<coracle_images::ImageStore, coracle_images::Error>,
+    ) -> Result<Self, coracle_member_handle::Error> {
         let failed = |source| {
             coracle_member_handle::Error::new(
                 coracle_member_handle::ErrorKind::DataDirectory,
@@ -702,7 +733,7 @@ impl ImageDirectory {
             )
             .because(source)
         };
-        let store = coracle_images::ImageStore::open(Some(directory), None).map_err(failed)?;
+        let store = opened.map_err(failed)?;
         Ok(Self {
             store,
             compiled: data_dir.join("wasm").join("compiled"),

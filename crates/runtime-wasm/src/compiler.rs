@@ -51,7 +51,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_api::cluster::images::is_dev_image;
-use coracle_images::{Image, ImageDetails, ImageStore};
+use coracle_disk::Sealer;
+use coracle_images::{Image, ImageDetails, ImageStore, is_secret};
 use coracle_os::task::spawn_blocking;
 use coracle_os::watch;
 use coracle_runtime::budget::{
@@ -727,7 +728,8 @@ impl Compiler {
             offers::calls(&bytes)
         };
         let flavor = engine(&self.engines, metering, calls)?;
-        let stored_code = self.store.load(&flavor, &key);
+        let sealer = is_secret(&bytes).then(|| Sealer::of_contents(&bytes));
+        let stored_code = self.store.load(&flavor, &key, sealer.as_ref());
         let has_cached_functions =
             stored_code.is_none() && self.functions.covers(&flavor.compatibility, &bytes);
         let footprint = Footprint::of(&bytes, machine_code::threads_for(&bytes));
@@ -736,6 +738,7 @@ impl Compiler {
                 digest,
                 owner,
                 key,
+                sealer,
                 flavor,
                 calls,
                 cost: code_size(&bytes),
@@ -804,7 +807,7 @@ impl Compiler {
         let compile = || self.machine_code(&flavor, job, 0, supervisor);
         // A state directory stores only optimized code.
         let compiled = match *self.store {
-            CodeStore::Cache(_) => self.store.compile(&flavor, &job.key, compile)?,
+            CodeStore::Cache(_) => self.store.compile(&flavor, job, compile)?,
             CodeStore::Directory(_) | CodeStore::None => compile()?.load(&flavor.engine)?,
         };
         Program::new(job, &flavor, &compiled)
@@ -826,7 +829,7 @@ impl Compiler {
     ) -> Result<Compiled, CompileError> {
         let compile = || self.machine_code(&job.flavor, job, niceness, supervisor);
         let was_stored = self.images.has(&job.digest);
-        let compiled = self.store.compile(&job.flavor, &job.key, compile);
+        let compiled = self.store.compile(&job.flavor, job, compile);
         // If the image was removed during the compilation, do not leave its code behind.
         if was_stored && !self.images.has(&job.digest) {
             self.store.remove(&job.digest);

@@ -39,7 +39,8 @@ pub fn is_dev_image(name: &str) -> bool {
 /// Returns the namespace that an image belongs to, or `None` if all namespaces may use it. The name
 /// need not be canonical, because that form keeps the host and the path as they are written.
 pub fn namespace_of_image(name: &str) -> Option<&str> {
-    let (namespace, _) = path_at(NAMESPACE_IMAGE_HOST, name)?.split_once('/')?;
+    let path = path_at(NAMESPACE_IMAGE_HOST, name).or_else(|| path_at(PLUGIN_IMAGE_HOST, name))?;
+    let (namespace, _) = path.split_once('/')?;
     Some(namespace)
 }
 

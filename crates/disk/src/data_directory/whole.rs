@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::{DataDirectory, LOG, MARK, POINTER, key_file};
 use crate::files::{Files, UNFINISHED, create_directories, directory_of, machine};
+use crate::seal::{IMAGE_STORE, SEALED_IMAGES};
 use crate::wal::{LogLock, SNAPSHOTS, lock, lock_at};
 use crate::{Error, ErrorKind, durable};
 
@@ -139,6 +140,7 @@ pub(crate) fn rotate_keys_on(files: Arc<dyn Files>, directory: &Path) -> Result<
         };
         crate::wal::reseal(&member, &mut log)?;
         reseal(&member, &sealed_files(&member)?)?;
+        reseal_images(&member.directory(IMAGE_STORE))?;
     }
     directory.sealer.forget_older(&*files)
 }
@@ -160,15 +162,32 @@ fn reseal(directory: &DataDirectory, files: &[String]) -> Result<(), Error> {
 fn sealed_files(directory: &DataDirectory) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
     for (dir, inner) in [(SNAPSHOTS, ""), ("nodes", "/checkpoint")] {
-        let path = directory.path.join(dir);
-        let names = match directory.files.list(&path) {
-            Err(error) if error.kind() == NotFound => continue,
-            listed => listed.map_err(|source| Error::file("read", &path, source))?,
-        };
-        let whole = names.iter().filter(|name| !name.ends_with(UNFINISHED));
-        found.extend(whole.map(|name| format!("{dir}/{name}{inner}")));
+        let paths = finished_entries(directory, dir)?;
+        found.extend(paths.into_iter().map(|path| path + inner));
     }
     Ok(found)
+}
+
+fn reseal_images(store: &DataDirectory) -> Result<(), Error> {
+    for file in finished_entries(store, SEALED_IMAGES)? {
+        match reseal(store, &[file]) {
+            // The node reports a damaged image and replaces it, so that must not keep an old key.
+            Err(error) if error.kind() == ErrorKind::Corrupt => {}
+            resealed => resealed?,
+        }
+    }
+    Ok(())
+}
+
+/// Lists a subdirectory, if it exists. The paths are relative to `directory`.
+fn finished_entries(directory: &DataDirectory, dir: &str) -> Result<Vec<String>, Error> {
+    let path = directory.path.join(dir);
+    let names = match directory.files.list(&path) {
+        Err(error) if error.kind() == NotFound => Vec::new(),
+        listed => listed.map_err(|source| Error::file("read", &path, source))?,
+    };
+    let whole = names.iter().filter(|name| !name.ends_with(UNFINISHED));
+    Ok(whole.map(|name| format!("{dir}/{name}")).collect())
 }
 
 /// Locks the log of each member in a data directory. No member can start there until the locks are

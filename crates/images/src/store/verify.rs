@@ -47,7 +47,12 @@ impl ImageStore {
     fn verify_blob(&self, digest: &str) -> Result<(), Error> {
         let is_in_memory = self.inner.lock().blobs.contains_key(digest);
         match self.blob_path(digest) {
-            Some(path) if !is_in_memory => self.verify_once(digest, || check_file(&path, digest)),
+            Some(path) if !is_in_memory => {
+                self.verify_once(digest, || match self.sealed_path(digest) {
+                    Some(_) => self.read_sealed(digest).map(drop),
+                    None => check_file(&path, digest),
+                })
+            }
             _ => Ok(()),
         }
     }

@@ -107,7 +107,9 @@ pub(super) fn beside_wasm(
     };
     let wasm = builder.wasm(config, part(RuntimeKind::Wasm))?;
     let mut docker = options(builder.process, config, socket);
-    docker.state_dir = builder.directory.map(|directory| directory.join("docker"));
+    docker.state_dir = builder
+        .directory
+        .map(|directory| directory.path().join("docker"));
     docker.volumes.clone_from(&builder.volumes);
     if builder.process.settings.host_network {
         let nat = SourceNat::new(Arc::clone(&builder.process.privileged), docker.subnet().1);

@@ -194,7 +194,7 @@ pub(super) async fn join(
     let other = Some(
         RuntimeBuilder {
             process,
-            directory: data_dir,
+            directory: directory.as_ref(),
             placement,
             memory,
             host: host.clone(),
@@ -390,7 +390,7 @@ fn protect(
 pub(super) struct RuntimeBuilder<'a> {
     pub(super) process: &'a Process,
     /// The member's data directory.
-    pub(super) directory: Option<&'a Path>,
+    pub(super) directory: Option<&'a DataDirectory>,
     pub(super) placement: Placement,
     memory: Arc<NodeMemory>,
     pub(super) host: Arc<dyn RuntimeHost>,

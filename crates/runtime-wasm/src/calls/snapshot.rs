@@ -168,8 +168,10 @@ impl Instrumented {
         let rewritten = wizer
             .snapshot_component(&context, &mut state)
             .now_or_never();
-        let rewritten = rewritten.expect("reading the copy never waits")?;
+        let mut rewritten = rewritten.expect("reading the copy never waits")?;
         ensure!(!state.is_incomplete, "the component lacks an accessor");
+        // The memory has whatever the guest has read.
+        coracle_images::mark_as_secret(&mut rewritten);
         Ok(rewritten.into())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_disk::Sealer;
 use coracle_runtime::budget::Owner;
 
 use super::engine::Flavor;
@@ -17,6 +18,9 @@ pub(super) struct Job {
     pub(super) owner: Owner,
     /// The key of the stored code: the digest, plus a suffix if a format converted the program.
     pub(super) key: String,
+    /// Encrypts the stored code of a secret program. Its key derives from the program, so it needs
+    /// neither a data directory nor a rotation.
+    pub(super) sealer: Option<Sealer>,
     /// The engine for the final code.
     pub(super) flavor: Arc<Flavor>,
     pub(super) calls: Calls,

@@ -1,11 +1,13 @@
 //! Compiles machine code, verifies it after storage and loads it. wasmtime runs this code
 //! unchecked, so all of it passes through this module.
 
+use std::borrow::Cow;
 use std::fs;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 use std::sync::Arc;
 
+use coracle_disk::Sealer;
 use coracle_images::WasmError;
 use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
@@ -22,6 +24,8 @@ use crate::cpu::priority;
 
 /// The suffix of the runtime's own files of machine code.
 pub(super) const SUFFIX: &str = ".cwasm";
+/// What the ciphertext of machine code is bound to.
+const PURPOSE: &str = "machine code";
 /// A compilation gets one more thread for every this many bytes of image.
 const BYTES_PER_THREAD: usize = 32 << 10;
 /// The buffer size for computing the digest of stored code.
@@ -90,9 +94,21 @@ impl MachineCode {
         is_good.then_some(Self(code))
     }
 
-    /// The code with its checksum, as it is stored.
-    pub(super) fn as_bytes(&self) -> &[u8] {
-        &self.0
+    /// Returns the contents of the code's file. The code of a secret program has a `sealer`,
+    /// because it includes the initial memory.
+    pub(super) fn to_stored(&self, sealer: Option<&Sealer>) -> Cow<'_, [u8]> {
+        match sealer {
+            Some(sealer) => Cow::Owned(sealer.seal(PURPOSE, &self.0)),
+            None => Cow::Borrowed(&self.0),
+        }
+    }
+
+    /// Like [`Self::verified`], for the result of [`Self::to_stored`].
+    pub(super) fn from_stored(stored: Vec<u8>, sealer: Option<&Sealer>) -> Option<Self> {
+        Self::verified(match sealer {
+            Some(sealer) => sealer.open(PURPOSE, &stored).ok()?,
+            None => stored,
+        })
     }
 
     pub(super) fn into_bytes(self) -> Vec<u8> {
@@ -119,10 +135,14 @@ fn refusal(image: &[u8], error: wasmtime::Error) -> CompileError {
 
 /// Loads a file of [`MachineCode`] from a directory that only this user can write. The file is
 /// mapped if possible, so only the pages in use take memory.
-pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, CompileError> {
+pub(super) fn load_file(
+    engine: &Engine,
+    path: &Path,
+    sealer: Option<&Sealer>,
+) -> Result<Compiled, CompileError> {
     // Windows cannot replace or remove a mapped file, so copy the code instead.
-    if cfg!(windows) {
-        return copy_file(engine, path);
+    if cfg!(windows) || sealer.is_some() {
+        return copy_file(engine, path, sealer);
     }
     let checked = fs::File::open(path).and_then(|file| {
         let length = file.metadata()?.len();
@@ -132,11 +152,16 @@ pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, Compil
         return Err(CompileError::CorruptCode);
     }
     // A file on a `noexec` mount cannot be mapped as code.
-    deserialize(engine, Source::File(path)).or_else(|_| copy_file(engine, path))
+    deserialize(engine, Source::File(path)).or_else(|_| copy_file(engine, path, sealer))
 }
 
-fn copy_file(engine: &Engine, path: &Path) -> Result<Compiled, CompileError> {
-    let code = MachineCode::verified(fs::read(path).map_err(CompileError::ReadCode)?);
+fn copy_file(
+    engine: &Engine,
+    path: &Path,
+    sealer: Option<&Sealer>,
+) -> Result<Compiled, CompileError> {
+    let stored = fs::read(path).map_err(CompileError::ReadCode)?;
+    let code = MachineCode::from_stored(stored, sealer);
     code.ok_or(CompileError::CorruptCode)?.load(engine)
 }
 

@@ -8,6 +8,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
+use coracle_disk::Sealer;
 use tempfile::{Builder, TempPath};
 use wasmtime::component::Component;
 
@@ -39,6 +40,7 @@ impl SavedCode {
         stored: Option<&Path>,
         flavor: &Arc<Flavor>,
         component: &Component,
+        sealer: Option<&Sealer>,
     ) -> io::Result<Self> {
         let mut files = Builder::new();
         files.prefix("").suffix(SUFFIX);
@@ -53,7 +55,7 @@ impl SavedCode {
         }
         let code = MachineCode::of(component).map_err(io::Error::other)?;
         let mut file = files.tempfile_in(dir)?;
-        file.write_all(code.as_bytes())?;
+        file.write_all(&code.to_stored(sealer))?;
         Ok(Self {
             flavor: Arc::clone(flavor),
             path: file.into_temp_path(),
@@ -64,13 +66,13 @@ impl SavedCode {
     }
 
     /// Verifies, loads and links the code.
-    pub(super) fn load(&self) -> Result<Code, CompileError> {
+    pub(super) fn load(&self, sealer: Option<&Sealer>) -> Result<Code, CompileError> {
         let engine = &self.flavor.engine;
         let compiled = match &self.form {
-            Form::Link => machine_code::load_file(engine, &self.path)?,
+            Form::Link => machine_code::load_file(engine, &self.path, sealer)?,
             Form::Copy { checksum } => {
                 let bytes = fs::read(&self.path).map_err(CompileError::ReadCode)?;
-                let code = MachineCode::verified(bytes);
+                let code = MachineCode::from_stored(bytes, sealer);
                 let code = code.filter(|code| code.checksum() == checksum.as_slice());
                 code.ok_or(CompileError::CorruptCode)?.load(engine)?
             }

@@ -8,13 +8,14 @@ use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use coracle_disk::directories;
+use coracle_disk::{Sealer, directories};
 use parking_lot::Mutex;
 
 use super::cache::CodeCache;
 use super::compiled::Compiled;
 use super::engine::Flavor;
 use super::error::CompileError;
+use super::job::Job;
 use super::machine_code::{self, MachineCode, SUFFIX};
 
 /// Marks the digest of a program whose code must not be stored (`derived.rs`).
@@ -69,7 +70,12 @@ impl CodeStore {
     }
 
     /// Loads a program's code for an engine. Returns `None` if it has to be compiled.
-    pub(super) fn load(&self, flavor: &Flavor, program: &str) -> Option<Compiled> {
+    pub(super) fn load(
+        &self,
+        flavor: &Flavor,
+        program: &str,
+        sealer: Option<&Sealer>,
+    ) -> Option<Compiled> {
         if is_derived(program) {
             return None;
         }
@@ -80,13 +86,13 @@ impl CodeStore {
                 if !path.exists() {
                     return None;
                 }
-                machine_code::load_file(&flavor.engine, &path)
+                machine_code::load_file(&flavor.engine, &path, sealer)
                     .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "cannot load compiled code"))
                     .ok()
             }
             // wasmtime maps a component only by its path, but the cache trusts only its open
             // handle. So this code is copied into memory.
-            Self::Cache(cache) => MachineCode::verified(cache.read(&key)?)?
+            Self::Cache(cache) => MachineCode::from_stored(cache.read(&key)?, sealer)?
                 .load(&flavor.engine)
                 .ok(),
             Self::None => None,
@@ -99,9 +105,11 @@ impl CodeStore {
     pub(super) fn compile(
         &self,
         flavor: &Flavor,
-        program: &str,
+        job: &Job,
         compile: impl FnOnce() -> Result<MachineCode, CompileError>,
     ) -> Result<Compiled, CompileError> {
+        let program = job.key.as_str();
+        let sealer = job.sealer.as_ref();
         if is_derived(program) {
             return compile()?.load(&flavor.engine);
         }
@@ -109,19 +117,19 @@ impl CodeStore {
         match self {
             Self::Directory(directory) => {
                 let code = compile()?;
-                directory.write(key, &code);
+                directory.write(key, &code.to_stored(sealer));
                 // The mapped file takes less memory than a copy of the code.
-                self.load(flavor, program)
+                self.load(flavor, program, sealer)
                     .map_or_else(|| code.load(&flavor.engine), Ok)
             }
             Self::Cache(cache) => {
                 let _lock = cache.lock(&key);
                 // Another caller may have compiled the program while this one waited for the lock.
-                if let Some(compiled) = self.load(flavor, program) {
+                if let Some(compiled) = self.load(flavor, program, sealer) {
                     return Ok(compiled);
                 }
                 let code = compile()?;
-                if let Err(error) = cache.write(&key, code.as_bytes()) {
+                if let Err(error) = cache.write(&key, &code.to_stored(sealer)) {
                     tracing::warn!(program, %error, "cannot store compiled code in the cache");
                 }
                 code.load(&flavor.engine)
@@ -191,16 +199,16 @@ impl CodeDirectory {
         }
     }
 
-    fn write(&self, key: String, code: &MachineCode) {
+    fn write(&self, key: String, code: &[u8]) {
         let path = self.file(&key);
         // Someone may have deleted the directory to free disk space.
         let written = directories::create_private_dir(&self.path)
-            .and_then(|()| directories::replace(&path, code.as_bytes(), 0o600));
+            .and_then(|()| directories::replace(&path, code, 0o600));
         if let Err(error) = written {
             tracing::warn!(path = %path.display(), %error, "cannot store compiled code");
             return;
         }
-        self.sizes.lock().insert(key, code.as_bytes().len() as u64);
+        self.sizes.lock().insert(key, code.len() as u64);
     }
 
     fn file(&self, key: &str) -> PathBuf {

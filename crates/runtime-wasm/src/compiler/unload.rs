@@ -141,7 +141,8 @@ impl Unloader {
                 return Ok(code);
             }
             let saved = saved.as_ref().expect("only saved code is unloaded");
-            saved.load().map(|code| this.install(&program, code))
+            let loaded = saved.load(program.job.sealer.as_ref());
+            loaded.map(|code| this.install(&program, code))
         });
         reloaded.await.map_err(CompileError::Task)?
     }
@@ -260,7 +261,13 @@ impl Unloader {
             return Err(io::Error::other("its latest code cannot be linked"));
         };
         let stored = self.store.path(&code.flavor, &program.job.key);
-        SavedCode::new(dir, stored.as_deref(), &code.flavor, pre.component())
+        SavedCode::new(
+            dir,
+            stored.as_deref(),
+            &code.flavor,
+            pre.component(),
+            program.job.sealer.as_ref(),
+        )
     }
 
     /// Runs file operations on a blocking thread. An inline runtime runs them directly, because the

@@ -263,3 +263,24 @@ async fn a_command_is_compiled_ahead_but_a_library_is_not() {
     let cache = compiler.program_cache.lock();
     assert!(cache.has(&command.digest) && !cache.has(&library.digest));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_saved_code_of_a_secret_library_is_encrypted() {
+    for configure in [IN_MEMORY, WITH_STATE] {
+        let node = Node::new(configure);
+        let compiler = &node.compiler;
+        let plain = compiler.images.export(&node.import("swordfish"));
+        let mut binary = plain.unwrap().to_vec();
+        coracle_images::mark_as_secret(&mut binary);
+        let image = compiler.images.import("secret", &binary).unwrap();
+        let owner = Owner::pod("shop", "plugin");
+        let program = compiler.program(&image, Metering::Virtual, &owner, |_| ());
+        let program = program.await.unwrap();
+        sleep(A_WHILE).await;
+        node.remove_image("secret", &program);
+
+        let saved = fs::read(&node.saved_files()[0]).unwrap();
+        assert!(!String::from_utf8_lossy(&saved).contains("swordfish"));
+        assert_eq!(node.functions(&program).await.unwrap(), ["swordfish"]);
+    }
+}

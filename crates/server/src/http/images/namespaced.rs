@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_api::cluster::images::{IMAGES, namespace_of_image};
+use coracle_api::cluster::images::{IMAGES, is_plugin_image, namespace_of_image};
 use coracle_api::resources::NAMESPACES;
 use coracle_api::well_known::{IMAGE_QUOTA_ANNOTATION, NAMESPACE_IMAGE_HOST};
 use coracle_api::{ObjectKey, Quantity, Status};
@@ -64,6 +64,8 @@ pub(in crate::http) async fn list(
     let stored = copies.blocking(move || stores.list()).await?;
     let mut images = with_imported(stored.unwrap_or_default(), copies.list());
     images.retain(|image| namespace_of_image(&image.name) == Some(namespace));
+    // Their host manages the images of plugins, which must not use up the quota for uploads.
+    images.retain(|image| !is_plugin_image(&image.name));
     Ok(images)
 }
 
