@@ -67,6 +67,7 @@ const MAX_UPLOAD_BYTES: usize = 64 * 1024 * 1024;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    let compiler = coracle::ChildCompiler::init()?;
     let stock = Stock::sample();
     let interface = Interface::new(
         ["acme:shop/stock@1.0.0"],
@@ -76,6 +77,7 @@ async fn main() -> anyhow::Result<()> {
     let cluster = Cluster::builder()
         .members(3)
         .interface(interface)
+        .compiler(compiler)
         .start()
         .await?;
 

@@ -11,7 +11,6 @@ mod args;
 mod background;
 mod caller;
 mod command;
-mod compiler;
 mod compose;
 mod connection;
 mod descriptions;
@@ -47,9 +46,7 @@ pub fn run() -> ExitCode {
 /// [`coracle::cli::FEATURE_LEVEL`]). Upgrade tests use this.
 pub fn run_at(feature_level: u32) -> ExitCode {
     // A pod is waiting for this, so it skips the parser and the async runtime.
-    if compiler::is_requested() {
-        return compiler::run();
-    }
+    coracle::cli::compile_if_child();
     let mut args = match parse() {
         Ok(args) => args,
         Err(error) => {

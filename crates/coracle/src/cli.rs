@@ -30,7 +30,7 @@ pub use coracle_node_driver::images::{Image, ImageDirectory};
 pub use coracle_node_driver::registries::push_image;
 pub use coracle_node_driver::volumes::save_archive;
 #[cfg(feature = "wasm")]
-pub use coracle_runtime_wasm::{CompilerCommand, compile_for_parent};
+pub use coracle_runtime_wasm::compile_if_child;
 
 /// Sends requests to a running member of this process without a socket, as the user `admin`.
 #[derive(Debug)]
@@ -100,12 +100,6 @@ pub trait CliOptions {
     #[must_use]
     fn stand_in(self, settings: StandIn) -> Self;
 
-    /// Compiles each image in a child process, which must do nothing but call
-    /// [`compile_for_parent`].
-    #[cfg(feature = "wasm")]
-    #[must_use]
-    fn compiler(self, command: CompilerCommand) -> Self;
-
     /// Lets a helper configure the host network if this process lacks the privilege. Docker Engine
     /// runs the current binary with these arguments, as root in the host's network namespace. The
     /// binary must then do nothing but call [`help_host_network`]. The helper exits when this
@@ -128,12 +122,6 @@ impl CliOptions for ClusterBuilder {
 
     fn stand_in(mut self, settings: StandIn) -> Self {
         self.config.stand_in = Some(settings);
-        self
-    }
-
-    #[cfg(feature = "wasm")]
-    fn compiler(mut self, command: CompilerCommand) -> Self {
-        self.config.compiler = Some(command);
         self
     }
 

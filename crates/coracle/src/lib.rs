@@ -130,6 +130,8 @@ pub use coracle_node_driver::backup::{BackupSummary, inspect_backup, restore_bac
 pub use coracle_node_driver::registries::Registries;
 pub use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
 pub use coracle_os::task::block_on;
+#[cfg(feature = "wasm")]
+pub use coracle_runtime_wasm::ChildCompiler;
 #[cfg(feature = "client")]
 pub use coracle_search::client::ClientRequest;
 #[cfg(feature = "client")]

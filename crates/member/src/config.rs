@@ -122,7 +122,7 @@ pub struct ClusterConfig {
     #[cfg(feature = "docker")]
     pub host_network_helper: Option<Vec<String>>,
     #[cfg(feature = "wasm")]
-    pub compiler: Option<coracle_runtime_wasm::CompilerCommand>,
+    pub compiler: Option<coracle_runtime_wasm::ChildCompiler>,
     #[cfg(feature = "wasm")]
     pub registries: coracle_node_driver::registries::Registries,
     #[cfg(feature = "wasm")]

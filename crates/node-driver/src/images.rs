@@ -95,7 +95,7 @@ pub fn with_imported(
 mod wasm {
     use std::collections::{BTreeMap, BTreeSet};
     use std::io;
-    use std::path::{Path, PathBuf};
+    use std::path::PathBuf;
     use std::sync::{Arc, OnceLock};
 
     use bytes::Bytes;
@@ -516,7 +516,7 @@ mod wasm {
         pub directory: Option<&'a coracle_disk::DataDirectory>,
         /// The directory for compiled code, if there is no data directory.
         pub code_cache: Option<PathBuf>,
-        pub compiler: Option<coracle_runtime_wasm::CompilerCommand>,
+        pub compiler: Option<coracle_runtime_wasm::ChildCompiler>,
         /// The node's pod capacity.
         pub pods: u32,
         /// The stack size of a guest, in bytes.

@@ -18,7 +18,7 @@
 //! A step starts only when the machine has the memory that it is estimated to need. If there is
 //! only enough for Winch, the quick code stays in use.
 //!
-//! The binary compiles in a child process, which is killed when nobody waits for it (`child.rs`).
+//! A host may compile in a child process, which is killed when nobody waits for it (`child.rs`).
 //! Without one, a compilation keeps its slot until it has finished.
 //!
 //! The code of an idle library is unloaded, and its next call loads it again (`unload.rs`).
@@ -60,7 +60,7 @@ use coracle_runtime::budget::{
 };
 use parking_lot::Mutex;
 
-use self::child::{CancelOnDrop, CompilerCommand, Supervisor};
+use self::child::{CancelOnDrop, ChildCompiler, Supervisor};
 use self::compiled::Compiled;
 use self::derived::Binaries;
 use self::error::{CompileError, EngineError, MemoryShortage};
@@ -134,7 +134,7 @@ pub(crate) struct Compiler {
     large: Budget,
     background: Budget,
     /// `None` if this process compiles.
-    command: Option<CompilerCommand>,
+    command: Option<ChildCompiler>,
     program_cache: Mutex<ProgramCache>,
     /// The size in bytes of the last large image, and how long it took to become runnable.
     last_large: Mutex<Option<(u64, Duration)>>,

@@ -59,7 +59,7 @@ pub use calls::stub::{Stub, StubKey, Stubs};
 pub use calls::usage::{CallUsage, Metered};
 pub use calls::value::{Invocation, Value};
 pub use calls::world::{Mismatch, check_world};
-pub use compiler::child::{CompilerCommand, compile_for_parent};
+pub use compiler::child::{ChildCompiler, compile_if_child};
 pub use container::database::{Database, QueryResult};
 pub use container::guest::Guest;
 pub use container::platform::ContainerHandle;

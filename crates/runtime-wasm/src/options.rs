@@ -11,7 +11,7 @@ use coracle_sandbox::virtual_disk::NodeDisk;
 use coracle_telemetry::Tracer;
 use coracle_volume::Volumes;
 
-use crate::compiler::child::CompilerCommand;
+use crate::compiler::child::ChildCompiler;
 use crate::http::application::ApplicationFormat;
 use crate::memory::NodeMemory;
 use crate::wasi::interface::Interface;
@@ -81,7 +81,7 @@ pub struct WasmOptions {
     pub compile_concurrency: usize,
     /// The command that compiles an image in a child process, which ends with the pod that is
     /// waiting for it. If `None`, or under virtual time, this process compiles, and always finishes.
-    pub compiler: Option<CompilerCommand>,
+    pub compiler: Option<ChildCompiler>,
     /// Whether a large image starts on quickly compiled code until its optimized code is ready. The
     /// default is true, and the option applies only on x86-64. Under virtual time, every guest
     /// without a fuel limit uses such code permanently.

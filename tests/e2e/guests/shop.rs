@@ -16,6 +16,7 @@ tests! {
     the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself: [WasmTargets, Python("componentize_py"), Alone],
     a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule: [],
     the_shop_refuses_a_component_of_another_world_and_removes_a_rule: [],
+    the_shop_compiles_in_children_and_blames_a_rule_that_they_refuse: [],
     the_embedding_guide_shows_the_files_of_the_shop: [],
     a_shell_calls_a_function_in_wave: [],
 }
@@ -257,6 +258,30 @@ fn the_shop_refuses_a_component_of_another_world_and_removes_a_rule() {
         shop.ask("GET /quote/price/A7/1", b""),
         "404 the plugin rules/price does not exist"
     );
+}
+
+fn the_shop_compiles_in_children_and_blames_a_rule_that_they_refuse() {
+    // This is valid, so only the compiler refuses it.
+    const NESTED: &str = r#"(component $empty)
+        (component $apply (import "c" (component $c)) (instance (instantiate $c)))
+        (instance (instantiate $apply (with "c" (component $empty))))
+        (core module $m"#;
+
+    let shop = Shop::open();
+    // This is `cminflt`, which grows with each child that the process has waited for.
+    let page_faults_of_children = || {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", shop.0.id()));
+        let stat = stat.expect("the shop runs");
+        stat.split(' ').nth(10).map(str::to_owned)
+    };
+    let before = page_faults_of_children();
+    let rule = FLAT_RATE.replace("(core module $m", NESTED);
+    let refusal = shop.ask("PUT /rules/price", rule.as_bytes());
+    assert!(
+        refusal.starts_with("400 ") && refusal.contains("nested components"),
+        "{refusal}"
+    );
+    assert_ne!(page_faults_of_children(), before);
 }
 
 fn the_embedding_guide_shows_the_files_of_the_shop() {

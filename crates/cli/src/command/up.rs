@@ -306,8 +306,10 @@ async fn start(
     for path in credential_paths(up) {
         builder = builder.protect(path);
     }
-    if let Some(command) = crate::compiler::command() {
-        builder = builder.compiler(command);
+    if let Ok(compiler) = coracle::ChildCompiler::init() {
+        builder = builder.compiler(compiler);
+    } else {
+        tracing::warn!("this binary cannot start itself, so nothing can stop its compilations");
     }
     builder = with_containers(builder, up);
     let on_port = |port| SocketAddr::new(listen.ip(), port);

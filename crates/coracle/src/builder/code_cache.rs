@@ -1,12 +1,32 @@
-//! The option that selects where an in-memory cluster caches compiled code.
+//! The options that select where a cluster compiles code, and where it caches the result.
 
 use std::path::PathBuf;
 
 use coracle_member::config::CodeCache;
 
-use crate::ClusterBuilder;
+use crate::{ChildCompiler, ClusterBuilder};
 
 impl ClusterBuilder {
+    /// Compiles each image in a child process, with limits. Use this if others upload components.
+    ///
+    /// By default, and under virtual time, this process compiles. It then reuses the functions that
+    /// large images have in common, but nothing can limit or interrupt a compilation.
+    ///
+    /// ```no_run
+    /// #[tokio::main]
+    /// async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    ///     let compiler = coracle::ChildCompiler::init()?;
+    ///     let cluster = coracle::Cluster::builder().compiler(compiler).start().await?;
+    ///     cluster.shutdown().await;
+    ///     Ok(())
+    /// }
+    /// ```
+    #[must_use]
+    pub fn compiler(mut self, compiler: ChildCompiler) -> Self {
+        self.config.compiler = Some(compiler);
+        self
+    }
+
     /// Sets the directory in which an in-memory cluster caches the machine code of its images, or
     /// disables the cache with `None`. With a cache, each image is compiled only once across
     /// members, tests and runs. A cluster with a [data directory](Self::data_dir) keeps its code

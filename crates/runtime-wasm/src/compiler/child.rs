@@ -7,7 +7,7 @@
 
 use std::io::{self, BufRead as _, Read as _, Write as _};
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -20,32 +20,69 @@ use super::engine::Settings;
 use super::error::CompileError;
 use super::machine_code::MachineCode;
 
+/// The only argument of a child.
+const ARGUMENT: &str = "compile-for-member";
 /// The exit code of a child whose output is an error message.
-const REFUSED: u8 = 3;
+const REFUSED: i32 = 3;
+/// The same if the image is at fault, so that trying again would not help.
+const INVALID: i32 = 4;
+/// The exit code of a child that got no request. It has no output.
+const NO_REQUEST: i32 = 5;
+/// The CPU time after which the kernel kills a compilation. Python takes about a minute.
+#[cfg(unix)]
+const CPU_TIME_MAX: Duration = Duration::from_mins(30);
 /// The memory that the child may use beyond what the compilation gets, for its own allocator.
 const OVERHEAD_BYTES: u64 = 32 << 20;
 /// How often the child measures its memory.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Starts this same program in such a way that it only calls [`compile_for_parent`].
+/// Compiles WebAssembly in child processes, for `ClusterBuilder::compiler`.
+///
+/// Each child is a copy of your program that compiles one image. It exits if it needs more memory
+/// than the node can spare (on Linux), after 30 minutes of CPU time (on Unix), and when your program
+/// does. If it crashes, only that deployment fails.
 #[derive(Clone, Debug)]
-pub struct CompilerCommand {
-    /// The path of the program.
-    pub program: PathBuf,
-    /// Its only argument.
-    pub argument: String,
+pub struct ChildCompiler {
+    program: PathBuf,
+    argument: String,
 }
 
-impl CompilerCommand {
-    /// Returns whether the command starts a compiler, which refuses an empty input. A program
-    /// cannot start itself if it runs under an emulator, or was started through the dynamic linker.
-    pub fn works(&self) -> bool {
-        let exited = spawn(self).and_then(Child::wait_with_output);
-        exited.is_ok_and(|output| output.status.code() == Some(REFUSED.into()))
+impl ChildCompiler {
+    /// Call this first in `main`, before the program reads its arguments or prints anything.
+    ///
+    /// In a child, it compiles and exits the process. Otherwise, it starts one child as a check.
+    ///
+    /// # Errors
+    ///
+    /// Fails if that child does not get here silently. That is the case in a test harness, under an
+    /// emulator, and if the program was started through the dynamic linker.
+    pub fn init() -> io::Result<Self> {
+        compile_if_child();
+        // This link leads to the running version even after an upgrade has replaced its file.
+        let program = if cfg!(target_os = "linux") {
+            PathBuf::from("/proc/self/exe")
+        } else {
+            std::env::current_exe()?
+        };
+        let compiler = Self::from_command(program, ARGUMENT.to_owned());
+        let output = spawn(&compiler)?.wait_with_output()?;
+        if output.status.code() != Some(NO_REQUEST) || !output.stdout.is_empty() {
+            return Err(io::Error::other(
+                "this program cannot start itself as a compiler; call `ChildCompiler::init` first \
+                 in `main`",
+            ));
+        }
+        Ok(compiler)
+    }
+
+    /// For tests. The node runs whatever this command returns as machine code.
+    #[doc(hidden)]
+    pub fn from_command(program: PathBuf, argument: String) -> Self {
+        Self { program, argument }
     }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Request {
     settings: Settings,
     niceness: i32,
@@ -92,7 +129,7 @@ impl Supervisor {
     /// Like [`MachineCode::compile`], in a child process. This blocks until that has exited.
     pub(super) fn compile(
         &self,
-        command: &CompilerCommand,
+        command: &ChildCompiler,
         settings: Settings,
         image: Bytes,
         niceness: i32,
@@ -106,19 +143,18 @@ impl Supervisor {
         let mut output = Vec::new();
         let exited = self.exchange(command, &request, image, &mut output);
         let status = exited.map_err(CompileError::Spawn)?;
-        if status.success() {
-            MachineCode::verified(output).ok_or(CompileError::CorruptCode)
-        } else if status.code() == Some(REFUSED.into()) {
-            let reason = String::from_utf8_lossy(&output).into_owned();
-            Err(CompileError::Refused(reason))
-        } else {
-            Err(CompileError::Crashed(status))
+        let reason = || String::from_utf8_lossy(&output).into_owned();
+        match status.code() {
+            Some(0) => MachineCode::verified(output).ok_or(CompileError::CorruptCode),
+            Some(REFUSED) => Err(CompileError::Refused(reason())),
+            Some(INVALID) => Err(CompileError::RefusedAsInvalid(reason())),
+            _ => Err(CompileError::Crashed(status)),
         }
     }
 
     fn exchange(
         &self,
-        command: &CompilerCommand,
+        command: &ChildCompiler,
         request: &Request,
         image: Bytes,
         output: &mut Vec<u8>,
@@ -146,7 +182,7 @@ impl Supervisor {
     }
 }
 
-fn spawn(command: &CompilerCommand) -> io::Result<Child> {
+fn spawn(command: &ChildCompiler) -> io::Result<Child> {
     let mut child = Command::new(&command.program);
     child.arg(&command.argument);
     child.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -156,20 +192,48 @@ fn spawn(command: &CompilerCommand) -> io::Result<Child> {
     child.spawn()
 }
 
-/// Compiles the image that the parent process sends. The process must exit afterward, because the
-/// compiler's threads may still be running.
-pub fn compile_for_parent() -> ExitCode {
-    let (output, code) = match compile_input() {
-        Ok(code) => (code.into_bytes(), ExitCode::SUCCESS),
-        Err(error) => (error.to_string().into_bytes(), ExitCode::from(REFUSED)),
+/// If this process is a compiler, compiles the image that its parent sends, and exits.
+#[expect(clippy::exit, reason = "a child must not run the rest of its program")]
+pub fn compile_if_child() {
+    if std::env::args_os().skip(1).eq([ARGUMENT]) {
+        #[cfg(unix)]
+        limit_this_process();
+        std::process::exit(answer_parent());
+    }
+}
+
+/// Each step fails only where the limit is lower already, or does not exist.
+#[cfg(unix)]
+fn limit_this_process() {
+    use rustix::process::{Resource, Rlimit, setrlimit};
+
+    let at_most = |amount| Rlimit {
+        current: Some(amount),
+        maximum: Some(amount),
+    };
+    let _ = setrlimit(Resource::Cpu, at_most(CPU_TIME_MAX.as_secs()));
+    // The dump of a crash would hold a tenant's program, and count for nobody.
+    let _ = setrlimit(Resource::Core, at_most(0));
+    // If the machine runs out of memory anyway, Linux kills this process before the member.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+}
+
+/// Returns the exit code.
+fn answer_parent() -> i32 {
+    let Ok((request, image)) = read_input() else {
+        return NO_REQUEST;
+    };
+    let (output, code) = match compile_within_limit(request, image) {
+        Ok(code) => (code.into_bytes(), 0),
+        Err(error) if error.is_invalid_image() => (error.to_string().into_bytes(), INVALID),
+        Err(error) => (error.to_string().into_bytes(), REFUSED),
     };
     let mut stdout = io::stdout().lock();
     let written = stdout.write_all(&output).and_then(|()| stdout.flush());
-    written.map_or(ExitCode::FAILURE, |()| code)
+    written.map_or(1, |()| code)
 }
 
-fn compile_input() -> Result<MachineCode, CompileError> {
-    let (request, image) = read_input().map_err(CompileError::Spawn)?;
+fn compile_within_limit(request: Request, image: Vec<u8>) -> Result<MachineCode, CompileError> {
     let (finished, outcome) = mpsc::channel();
     let abandoned = finished.clone();
     start(move || {

@@ -31,6 +31,9 @@ pub(crate) enum CompileError {
     /// The message of the error in the compiler's process.
     #[error("{0}")]
     Refused(String),
+    /// The same for an [invalid image](Self::is_invalid_image).
+    #[error("{0}")]
+    RefusedAsInvalid(String),
     #[error("the compiler has crashed, or has run out of memory or CPU time ({0})")]
     Crashed(std::process::ExitStatus),
     #[error("compiling failed: {0}")]
@@ -69,6 +72,20 @@ pub(crate) enum CompileError {
          `wasi:http/handler` or other function"
     )]
     NoExports,
+}
+
+impl CompileError {
+    /// Returns whether the compiler or the engine rejects the image itself, as any node would.
+    pub(crate) fn is_invalid_image(&self) -> bool {
+        matches!(
+            self,
+            Self::InvalidWasm(_)
+                | Self::UnsupportedProposal(_)
+                | Self::Nesting
+                | Self::Load(_)
+                | Self::RefusedAsInvalid(_)
+        )
+    }
 }
 
 /// Why an engine is unavailable. It is cached in place of the engine, so it can be cloned.

@@ -91,10 +91,7 @@ impl LibraryError {
     fn of_compiling(error: CompileError) -> Self {
         match error {
             CompileError::NoExports => Self::NotLibrary("a component without any function"),
-            CompileError::InvalidWasm(_)
-            | CompileError::UnsupportedProposal(_)
-            | CompileError::Nesting
-            | CompileError::Load(_) => Self::Invalid(wasmtime::Error::new(error)),
+            _ if error.is_invalid_image() => Self::Invalid(wasmtime::Error::new(error)),
             _ => Self::unavailable(error),
         }
     }

@@ -84,10 +84,10 @@ fn with_compiler(script: &str) -> (World, tempfile::TempDir) {
     let file = directory.path().join("compiler");
     std::fs::write(&file, format!("cd \"$(dirname \"$0\")\"; {script}")).unwrap();
     let mut options = WasmOptions::default();
-    options.compiler = Some(coracle_runtime_wasm::CompilerCommand {
-        program: "sh".into(),
-        argument: file.display().to_string(),
-    });
+    options.compiler = Some(coracle_runtime_wasm::ChildCompiler::from_command(
+        "sh".into(),
+        file.display().to_string(),
+    ));
     let world = World::with(options);
     let module = br#"(module (func (export "_start")))"#;
     world.runtime.import("guest", module).unwrap();
@@ -360,4 +360,10 @@ fn a_large_image_compiles_at_its_import_without_a_pod() {
             looks.tick().await;
         }
     });
+}
+
+#[test]
+fn a_program_whose_main_does_not_start_the_compiler_is_told_so() {
+    let error = coracle_runtime_wasm::ChildCompiler::init().unwrap_err();
+    assert!(error.to_string().contains("first in `main`"), "{error}");
 }
