@@ -168,13 +168,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
 
     let new = directory.path().join("new");
     let keys = directory.path().join("keys");
-    let summary = restore_backup(
-        &file,
-        &BackupKey::File(data.join("data.key")),
-        &new,
-        Some(&keys),
-    )
-    .unwrap();
+    let summary = restore_backup(&file, &BackupKey::Found, &new, Some(&keys)).unwrap();
     assert_eq!(
         (summary.objects["configmaps"], summary.incarnation.as_str()),
         (6, ""),
@@ -242,7 +236,7 @@ async fn the_restore_of_a_backup_from_before_a_recovery_does_not_move_the_revisi
     cluster.shutdown().await;
 
     let new = directory.path().join("new");
-    restore_backup(&file, &BackupKey::File(data.join("data.key")), &new, None).unwrap();
+    restore_backup(&file, &BackupKey::Found, &new, None).unwrap();
     let cluster = without_nodes().data_dir(&new).start().await.unwrap();
     let (_, now) = maps(&cluster).await;
     assert!(now > seen, "{now} after {seen}");
@@ -426,7 +420,7 @@ async fn the_pod_range_of_the_first_start_outlives_a_restart_and_a_restore() {
         .unwrap();
     cluster.save_backup(&file, None).await.unwrap();
     cluster.shutdown().await;
-    restore_backup(&file, &BackupKey::File(data.join("data.key")), &new, None).unwrap();
+    restore_backup(&file, &BackupKey::Found, &new, None).unwrap();
     for directory in [data, new] {
         let cluster = without_nodes()
             .data_dir(&directory)

@@ -1,5 +1,6 @@
 //! Claims, databases and the key-value store.
 
+pub(crate) mod backups;
 #[cfg(target_os = "linux")]
 pub(crate) mod fuse;
 pub(crate) mod key_values;
@@ -10,6 +11,7 @@ pub(crate) mod storage;
 pub(crate) mod volume_moves;
 
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
+    backups::TESTS,
     #[cfg(target_os = "linux")]
     fuse::TESTS,
     key_values::TESTS,

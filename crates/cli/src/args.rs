@@ -5,6 +5,7 @@ mod everyday;
 mod manifests;
 pub(crate) mod search;
 pub(crate) mod simulate;
+mod snapshot;
 mod volume;
 mod workload;
 
@@ -16,8 +17,10 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use crate::connection::{self, Connection};
 use crate::member_options::{MemberOptions, REMEMBERED};
 
-pub(crate) use everyday::{Background, Call, Output, Service, Shell, Status, Why};
+pub(crate) use crate::terminal::{LogFormat, Output};
+pub(crate) use everyday::{Background, Call, Service, Shell, Status, Why};
 pub(crate) use manifests::{Apply, ComposeOptions, Credentials, Delete, Files};
+pub(crate) use snapshot::{BackupKey, Backups, Existing, SnapshotCommand};
 pub(crate) use volume::{Claim, Volume, VolumeExport};
 pub(crate) use workload::{Dev, List, Run, WorkloadOptions};
 
@@ -30,12 +33,6 @@ pub(crate) struct Args {
     pub(crate) log_format: LogFormat,
     #[command(subcommand)]
     pub(crate) command: Command,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum LogFormat {
-    Text,
-    Json,
 }
 
 #[derive(Debug, Subcommand)]
@@ -288,6 +285,8 @@ pub(crate) struct Up {
     #[command(flatten)]
     pub(crate) audit: Audit,
     #[command(flatten)]
+    pub(crate) backups: Backups,
+    #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }
 
@@ -524,6 +523,8 @@ pub(crate) struct Join {
     pub(crate) network: Network,
     #[command(flatten)]
     pub(crate) audit: Audit,
+    #[command(flatten)]
+    pub(crate) backups: Backups,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }
@@ -806,7 +807,7 @@ pub(crate) struct UserAdd {
     /// How many days the certificate is valid
     #[arg(long, value_name = "N", default_value_t = 365)]
     pub(crate) days: u32,
-    /// The file to write. Defaults to NAME.kubeconfig
+    /// The file to write, or - for stdout. Defaults to NAME.kubeconfig
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
     #[command(flatten)]
@@ -845,64 +846,6 @@ pub(crate) enum KeysCommand {
 pub(crate) struct Snapshot {
     #[command(subcommand)]
     pub(crate) command: SnapshotCommand,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum SnapshotCommand {
-    /// Save a backup of the running cluster
-    ///
-    /// The backup contains every object, including Secrets, and the cluster's own keys. It is
-    /// encrypted with a passphrase or, by default, with the cluster's data key, which `up` keeps in
-    /// the configuration directory (`coracle/keys`). You need that key or passphrase to restore it.
-    /// Keep a copy of the key, and store it separately from the backup.
-    ///
-    /// The backup also contains imported images and the files of local volumes. If any of them is
-    /// missing, the command fails but keeps the file.
-    Save {
-        /// The file to write
-        file: PathBuf,
-        /// Encrypt the backup with the passphrase in this file instead of the cluster's data key
-        #[arg(long, value_name = "FILE")]
-        passphrase_file: Option<PathBuf>,
-        /// Leave out images and volume files
-        #[arg(long)]
-        state_only: bool,
-        #[command(flatten)]
-        selector: ClusterSelector,
-    },
-    /// Verify a backup and summarize its contents
-    Inspect {
-        /// The backup file
-        file: PathBuf,
-        #[command(flatten)]
-        key: BackupKey,
-    },
-    /// Create a one-member cluster from a backup, on any machine
-    ///
-    /// Clients can keep using their kubeconfig. Their watches expire, so they relist. Never restart
-    /// the old members, because they would form a second cluster with the same keys.
-    Restore {
-        /// The backup file
-        file: PathBuf,
-        /// The data directory to create, which is encrypted with a new key
-        #[arg(long, value_name = "DIR")]
-        data_dir: PathBuf,
-        #[command(flatten)]
-        key: BackupKey,
-    },
-}
-
-/// The key or passphrase that decrypts a backup.
-#[derive(Debug, ClapArgs)]
-#[group(multiple = false)]
-pub(crate) struct BackupKey {
-    /// The data key of the saved cluster. Defaults to where the key file was when the backup was
-    /// saved
-    #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
-    /// A file with the passphrase that the backup was saved with
-    #[arg(long, value_name = "FILE")]
-    pub(crate) passphrase_file: Option<PathBuf>,
 }
 
 /// Use this only if the other voters are permanently lost, and stop the surviving member first. It

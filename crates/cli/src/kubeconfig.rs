@@ -20,6 +20,7 @@ use coracle_os::process::is_running;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use crate::output::Destination;
 use crate::{caller, server_file};
 
 pub(crate) use user::{UserContext, user_context};
@@ -514,7 +515,7 @@ pub(crate) fn is_loopback(server: &str) -> bool {
 /// Writes a separate kubeconfig for another user, with the entry's cluster and that user's
 /// credentials.
 pub(crate) fn write_new(
-    path: &Path,
+    output: Destination<'_>,
     entry: &Entry,
     name: &str,
     user: &Value,
@@ -524,7 +525,12 @@ pub(crate) fn write_new(
     if let Some(namespace) = namespace {
         config["contexts"][0]["context"]["namespace"] = namespace.into();
     }
-    save(path, &config.as_object().cloned().unwrap_or_default())
+    let text = yaml::to_string(&config);
+    match output {
+        // Under sudo, this gives the file to the directory's owner.
+        Destination::File(path) => write_private(path, &text),
+        Destination::Stdout => output.write_text(&text),
+    }
 }
 
 /// Removes a context. If it was current, the previously current context is restored, provided that

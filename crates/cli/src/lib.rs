@@ -21,6 +21,7 @@ mod help;
 mod kubeconfig;
 mod manifest;
 mod member_options;
+mod output;
 mod progress;
 mod server_file;
 mod terminal;

@@ -19,12 +19,15 @@ const FILE: &str = "options.json";
 
 /// The other options concern one command, or are part of the cluster's state. Repeating one of the
 /// latter would undo a later `coracle settings`.
-pub(crate) const REMEMBERED: [&str; 20] = [
+pub(crate) const REMEMBERED: [&str; 23] = [
     "allow-faults",
     "audit-log",
     "audit-log-maxbackup",
     "audit-log-maxsize",
     "audit-policy",
+    "backup-dir",
+    "backup-every",
+    "backup-keep",
     "dns",
     "dns-upstream",
     "docker",
@@ -120,6 +123,7 @@ pub(crate) fn restore(up: Up, data_dir: &Path) -> Result<Up> {
         options,
         allow_faults: all.allow_faults,
         audit: all.audit,
+        backups: all.backups,
         docker: all.docker,
         guest_stack: all.guest_stack,
         lan: all.lan,
@@ -207,7 +211,7 @@ mod tests {
             --audit-policy /p --dns 127.0.0.1:53 --dns-upstream 127.0.0.2:53 --docker off
             --eviction-hard pid.available<9 --guest-stack 1Mi --host-network off --ingress-http off
             --ingress-https off --lan --max-pods 7 --members 3 --nodes 0 --registries /r
-            --reserved-memory 1Gi --tls-san a,b";
+            --reserved-memory 1Gi --tls-san a,b --backup-dir /b --backup-every 1h --backup-keep 2";
         let first = start(directory.path(), line);
         assert_eq!(first.options.0.len(), REMEMBERED.len());
         let second = start(directory.path(), "");

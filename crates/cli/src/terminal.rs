@@ -2,10 +2,22 @@
 
 use std::io::{IsTerminal as _, Write as _};
 
+use clap::ValueEnum;
 use clap::builder::styling::{AnsiColor, Style};
 use tracing_subscriber::EnvFilter;
 
-use crate::args::{LogFormat, Output};
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LogFormat {
+    Text,
+    Json,
+}
+
+/// A machine-readable output format.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Output {
+    Json,
+    Yaml,
+}
 
 /// Prints a line to stdout. Unlike `println!`, it ignores write errors instead of panicking.
 pub(crate) fn print_line(line: &str) {

@@ -23,6 +23,7 @@ pub use coracle_member::recovery::delete_container_files;
 pub use coracle_member::stand_in::StandIn;
 pub use coracle_member_handle::clock::Clock;
 pub use coracle_member_handle::member_file::{last_address, last_members};
+pub use coracle_node_driver::backup;
 pub use coracle_node_driver::backup::claim_in_backup;
 pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
 pub use coracle_node_driver::images::{Image, ImageDirectory};
@@ -55,6 +56,20 @@ impl InProcessClient {
 /// single member in this process.
 pub fn accepts_joins(cluster: &Cluster) -> bool {
     cluster.accepts_joins()
+}
+
+/// Like [`Cluster::save_backup`], but reports what is missing instead of failing.
+pub async fn save_backup(
+    cluster: &Cluster,
+    file: &std::path::Path,
+    passphrase: Option<&str>,
+) -> Result<backup::BackupReport, Error> {
+    let saved = cluster
+        .server()
+        .save(passphrase.map(str::to_owned), true)
+        .await;
+    let stream = saved.map_err(|status| Error::api(&status))?;
+    stream.write_to(file).await
 }
 
 /// Whether this process's member is a worker, which serves no API.

@@ -394,11 +394,9 @@ impl Cluster {
     /// read.
     ///
     /// [`crate::restore_backup`] can restore it on any machine. The file contains the cluster's
-    /// keys. It is encrypted with the passphrase if one is given, and with the data directory's key
-    /// otherwise.
-    ///
-    /// The backup also contains imported images and the files of local volumes.
-    /// [`crate::inspect_backup`] lists any that are missing.
+    /// keys, its imported images and the files of its volumes. It is encrypted with the passphrase
+    /// if one is given, and otherwise with the cluster's backup key. The member writes that key to
+    /// `backup-*.key` beside its data key. Keep a copy of it elsewhere.
     ///
     /// ```
     /// # #[tokio::main]
@@ -428,25 +426,17 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the file exists or cannot be written, if the cluster is in memory and no passphrase
-    /// is given, or if the cluster has no leader.
+    /// is given, or if the cluster has no leader. If no node can provide an image or a volume, saves
+    /// the rest and fails with [`ErrorKind::NotFound`].
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
-        let mut chunks = self
-            .server()
-            .save(passphrase.map(str::to_owned), true)
-            .await
-            .map_err(|status| Error::api(&status))?;
-        let path = file.to_owned();
-        let handle = tokio::runtime::Handle::current();
-        // The writer blocks, so it runs on a blocking thread and pulls from the async stream there.
-        let chunks =
-            std::iter::from_fn(move || handle.block_on(futures_util::StreamExt::next(&mut chunks)));
-        let written =
-            tokio::task::spawn_blocking(move || coracle_disk::write_backup(&path, chunks));
-        let written = written.await;
-        let written = written.map_err(|source| {
-            Error::new(ErrorKind::Stopped, "the backup was not written").because(source)
-        })?;
-        written.map_err(Error::from)
+        let missing = crate::cli::save_backup(self, file, passphrase)
+            .await?
+            .missing;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let message = format!("the backup is saved, but it lacks: {}", missing.join("; "));
+        Err(Error::new(ErrorKind::NotFound, message))
     }
 
     /// Returns the health of the members as this process sees it, without contacting them.

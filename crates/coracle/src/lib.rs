@@ -167,7 +167,7 @@ pub use coracle_runtime_function::HttpClient;
 ///     .await?;
 /// cluster.save_backup(&file, None).await?;
 ///
-/// // `Found` uses the data directory's own key.
+/// // `Found` uses the key file that the member has written.
 /// coracle::inspect_backup(&file, &coracle::BackupKey::Found)?;
 /// # cluster.shutdown().await;
 /// # Ok(()) }

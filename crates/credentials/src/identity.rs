@@ -13,6 +13,7 @@ use coracle_disk::{DataDirectory, Life, MARK, Remedy};
 use coracle_engine::PublicKeys;
 use coracle_engine::credentials::{Keys, NextKeys};
 use coracle_member_handle::{Error, ErrorKind};
+use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 use crate::tls::{CertificateAuthority, LINKS_MAX, ca_hash, random_token};
@@ -44,6 +45,10 @@ const FILES: [&str; 6] = [
 const FRONT_PROXY: &str = "coracle-front-proxy-ca";
 const CLUSTER: &str = "coracle-ca";
 const PEERS: &str = "coracle-peer-ca";
+/// The most former backup keys that a cluster remembers, which keeps its key record small.
+const FORMER_BACKUP_KEYS_MAX: usize = 32;
+/// The comment at the top of a file with backup keys.
+const BACKUP_KEYS_HEADING: &str = "# The key to a Coracle cluster's backups, newest first. Keep a copy outside the cluster, apart from the backups.\n";
 
 /// A cluster's CAs and keys, together with this member's admin token.
 pub struct Identity {
@@ -84,6 +89,9 @@ pub struct Replacement {
     /// The certificates of the most recent former CAs, in PEM format. A member's original join
     /// command refers to one of them.
     former: Vec<String>,
+    /// The most recent former backup keys, newest first.
+    #[serde(default)]
+    former_backup_keys: Vec<String>,
 }
 
 impl Replacement {
@@ -217,11 +225,30 @@ impl Identity {
                 .take(LINKS_MAX)
                 .cloned()
                 .collect(),
+            former_backup_keys: self.backup_keys().take(FORMER_BACKUP_KEYS_MAX).collect(),
         };
         Ok(NextKeys {
             public: replacement.public_keys()?,
             replacement,
         })
+    }
+
+    /// Returns the contents of the key file that opens every backup of the cluster so far.
+    pub fn backup_key_file(&self) -> String {
+        let keys: Vec<String> = self.backup_keys().collect();
+        format!("{BACKUP_KEYS_HEADING}{}\n", keys.join("\n"))
+    }
+
+    /// Returns the current backup key and then the former ones, in hexadecimal.
+    ///
+    /// The key derives from the CA's. So all full members agree on it without a protocol, it
+    /// survives a restore, and a stolen machine cannot open what is saved after a replacement.
+    fn backup_keys(&self) -> impl Iterator<Item = String> {
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, self.ca.key.as_bytes());
+        let current = hex::encode(hmac::sign(&secret, b"coracle backup key"));
+        let replacement = self.replacement.iter();
+        let former = replacement.flat_map(|replacement| &replacement.former_backup_keys);
+        std::iter::once(current).chain(former.cloned())
     }
 
     /// Writes a replaced identity over its predecessor.

@@ -30,18 +30,23 @@ const PIECE_OVERHEAD: usize = 1 << 10;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The minimum length of a passphrase, in bytes.
 const PASSPHRASE_MIN: usize = 8;
+/// Part of the name of every file with backup keys.
+const KEY_FILE_MARK: &str = "backup-";
 
 /// The key or passphrase that decrypts a backup.
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum BackupKey {
-    /// The key file of the cluster that was backed up, or a copy of that file.
+    /// The file with the cluster's backup key, or a copy of that file.
     File(PathBuf),
     /// The passphrase that the backup was saved with.
     Passphrase(String),
     /// The key file at the path recorded in the backup. This is useful when restoring on the same
     /// machine.
     Found,
+    /// Like `Found`, but also tries the key files with these contents.
+    #[doc(hidden)]
+    Known(Vec<String>),
 }
 
 // Written by hand to keep the passphrase out of logs.
@@ -51,6 +56,7 @@ impl std::fmt::Debug for BackupKey {
             Self::File(path) => f.debug_tuple("File").field(path).finish(),
             Self::Passphrase(_) => f.write_str("Passphrase"),
             Self::Found => f.write_str("Found"),
+            Self::Known(_) => f.write_str("Known"),
         }
     }
 }
@@ -95,13 +101,13 @@ pub struct BackupContents {
 pub struct BackupSource {
     /// The cluster's certificates and private keys, as pairs of file name and contents.
     pub identity: Vec<(String, String)>,
-    /// The data encryption keys, or `None` for an in-memory cluster.
+    /// The keys that encrypt the backup, or `None` for an in-memory cluster.
     pub sealer: Option<Sealer>,
 }
 
 impl BackupSource {
     /// Starts a backup of the encoded `state`. The backup is encrypted with `passphrase` if there
-    /// is one, and otherwise with the data encryption keys.
+    /// is one, and otherwise with the keys.
     ///
     /// # Errors
     ///
@@ -306,21 +312,30 @@ impl BackupHead {
             (Protection::KeyFile(path), BackupKey::Found) => {
                 let file = PathBuf::from(path);
                 if !file.exists() {
-                    return invalid(format!(
-                        "the backup is encrypted with the cluster's keys, which were in {path} (`coracle snapshot save` leaves a copy next to it): name a copy of that file"
-                    ));
+                    return Err(key_not_found(path));
                 }
                 read_key_file(&file, path)
+            }
+            (Protection::KeyFile(path), BackupKey::Known(known)) => {
+                let parse = |text: &str| Sealer::parse(Path::new(path), text.into());
+                let mut texts = known.clone();
+                texts.extend(std::fs::read_to_string(path));
+                // One damaged file must not hide the keys of the others.
+                texts.retain(|text| parse(text).is_some());
+                parse(&texts.join("\n")).ok_or_else(|| key_not_found(path))
             }
         }
     }
 
     /// The error for a valid key or passphrase that is not the one of the backup in `file`.
-    fn wrong_key(&self, file: &Path, sealer: &Sealer) -> Error {
+    fn wrong_key(&self, file: &Path, key: &BackupKey, sealer: &Sealer) -> Error {
         let file = file.display();
         let message = match &self.protection {
             Protection::Passphrase(_) => {
                 format!("the passphrase does not decrypt {file}; give the one it was saved with")
+            }
+            Protection::KeyFile(original) if matches!(key, BackupKey::Known(_)) => {
+                return key_not_found(original);
             }
             Protection::KeyFile(original) => format!(
                 "the key file {} does not decrypt {file}; {}",
@@ -341,6 +356,41 @@ fn read_key_file(file: &Path, original: &str) -> Result<Sealer, Error> {
         let message = format!("{} is not a key file; {advice}", file.display());
         Error::new(ErrorKind::Corrupt, message)
     })
+}
+
+fn key_not_found(original: &str) -> Error {
+    let message = format!(
+        "the backup is encrypted with the cluster's keys, which were in {original}: name a copy of that file"
+    );
+    Error::new(ErrorKind::Invalid, message)
+}
+
+/// Makes sure that `directory` has a file with these backup keys, and returns them. The file is named
+/// after its contents, so it has the same name on every machine and never replaces another key.
+///
+/// # Errors
+///
+/// Fails if `text` is not a key file, or if the file cannot be written.
+pub fn keep_backup_keys(directory: &Path, text: &str) -> Result<Sealer, Error> {
+    let digest = hex::encode(&Sha256::digest(text)[..8]);
+    let path = directory.join(format!("{KEY_FILE_MARK}{digest}.key"));
+    let sealer = Sealer::parse(&path, text.into())
+        .ok_or_else(|| Error::new(ErrorKind::Corrupt, "the backup key is malformed"))?;
+    if !std::fs::read_to_string(&path).is_ok_and(|found| found == text) {
+        durable::write_file(&path, text.as_bytes())
+            .map_err(|source| Error::file("write", &path, source))?;
+    }
+    Ok(sealer)
+}
+
+/// Returns the contents of the readable files with backup keys in `directory`.
+pub fn kept_backup_keys(directory: &Path) -> Vec<String> {
+    let names = Machine.list(directory).unwrap_or_default();
+    names
+        .iter()
+        .filter(|name| name.contains(KEY_FILE_MARK))
+        .filter_map(|name| std::fs::read_to_string(directory.join(name)).ok())
+        .collect()
 }
 
 fn name_key_file(original: &str) -> String {
@@ -378,18 +428,18 @@ pub(crate) fn write_backup_on(
 }
 
 /// Returns a backup's header, its first section, and a reader for the other sections. The state is
-/// not decoded.
+/// not decoded. `file` is the name of `opened` in errors.
 ///
 /// # Errors
 ///
 /// Fails if the file is unreadable, not a backup, too new, damaged or truncated, or if `key` does
 /// not decrypt it.
 pub fn read_backup(
+    mut opened: Box<dyn Read + Send>,
     file: &Path,
     key: &BackupKey,
 ) -> Result<(BackupHead, BackupContents, BackupSections), Error> {
     let failed = |source| Error::file("read", file, source);
-    let mut opened = std::fs::File::open(file).map_err(failed)?;
     let mut bytes = Vec::new();
     (&mut opened)
         .take(HEAD_BYTES_MAX as u64)
@@ -416,7 +466,7 @@ pub fn read_backup(
         Unreadable::Sealed {
             number: 0,
             source: OpenError::UnknownKey,
-        } => head.wrong_key(file, &sections.sealer),
+        } => head.wrong_key(file, key, &sections.sealer),
         source => unusable().because(Remedy::OtherBackup.after(source)),
     })?;
     Ok((head, contents, sections))

@@ -18,8 +18,8 @@ pub mod volume;
 mod wal;
 
 pub use backup::{
-    BackupContents, BackupHead, BackupKey, BackupPieces, BackupSections, BackupSource, read_backup,
-    write_backup,
+    BackupContents, BackupHead, BackupKey, BackupPieces, BackupSections, BackupSource,
+    keep_backup_keys, kept_backup_keys, read_backup, write_backup,
 };
 pub use data_directory::{
     DataDirectory, Life, MARK, check_vacant, create_atomically, delete_data, has_log, lock_members,

@@ -13,7 +13,7 @@ use coracle_apiserver::{Heartbeats, OpenApi, ServerOptions};
 use coracle_base::Rng;
 use coracle_credentials::auth::Authenticator;
 use coracle_credentials::keyring::Keyring;
-use coracle_disk::{BackupSource, DataDirectory, LogLock, MemoryDisk, Wal};
+use coracle_disk::{DataDirectory, LogLock, MemoryDisk, Wal};
 use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions, Priority};
 use coracle_member_handle::clock::Clock;
 use coracle_member_handle::inbox::Inbox;
@@ -406,13 +406,10 @@ impl Process {
                 audit: self.audit.clone(),
                 gate: self.gate(),
             },
-            backup: BackupSource {
-                identity: Vec::new(),
-                sealer: self
-                    .directory
-                    .as_ref()
-                    .map(|directory| directory.sealer().clone()),
-            },
+            key_directory: self
+                .directory
+                .as_ref()
+                .and_then(|directory| Some(directory.sealer().path().parent()?.to_owned())),
             images: Arc::clone(&self.images),
             logs: Arc::clone(&self.logs),
             metrics,

@@ -2,7 +2,9 @@
 //!
 //! `coracle_disk` implements the file format.
 
+pub mod namespace;
 pub mod parts;
+mod report;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -29,6 +31,7 @@ use coracle_volume::await_import;
 use serde_json::Value;
 
 use self::parts::Part;
+pub use self::report::{BackupReport, BackupStream, left_out};
 use crate::claims::{self, VOLUMES};
 use crate::images::{IMAGE_BYTES_MAX, ImageDirectory};
 use crate::volumes::{self, archive};
@@ -79,6 +82,8 @@ pub struct BackupSummary {
     /// The images and volumes that are missing from the backup or could not be restored, each with
     /// the reason.
     pub missing: Vec<String>,
+    /// The data that workloads keep outside Coracle, such as in a bind mount, and that no backup has.
+    pub left_out: Vec<String>,
 }
 
 /// Encodes a view as the pieces of a backup. `index` and `term` identify the last entry that it
@@ -111,7 +116,16 @@ pub fn save(
 /// Fails if the file is unreadable, not a backup, too new, corrupt or truncated, or if the key does
 /// not decrypt it.
 pub fn inspect_backup(file: &Path, key: &BackupKey) -> Result<BackupSummary, Error> {
-    let (mut summary, _, _, mut sections) = read(file, key)?;
+    inspect_stream(open(file)?, file, key)
+}
+
+/// Like [`inspect_backup`] for a stream, which errors call `file`.
+pub fn inspect_stream(
+    stream: Box<dyn Read + Send>,
+    file: &Path,
+    key: &BackupKey,
+) -> Result<BackupSummary, Error> {
+    let (mut summary, _, _, mut sections) = read_stream(stream, file, key)?;
     read_parts(
         file,
         &mut sections,
@@ -386,7 +400,20 @@ fn read(
     file: &Path,
     key: &BackupKey,
 ) -> Result<(BackupSummary, BackupContents, Store, BackupSections), Error> {
-    let (head, contents, sections) = read_backup(file, key)?;
+    read_stream(open(file)?, file, key)
+}
+
+fn open(file: &Path) -> Result<Box<dyn Read + Send>, Error> {
+    let opened = std::fs::File::open(file).map_err(|source| Error::file("read", file, source))?;
+    Ok(Box::new(opened))
+}
+
+fn read_stream(
+    stream: Box<dyn Read + Send>,
+    file: &Path,
+    key: &BackupKey,
+) -> Result<(BackupSummary, BackupContents, Store, BackupSections), Error> {
+    let (head, contents, sections) = read_backup(stream, file, key)?;
     let store = Store::restore(StoreOptions::default(), &contents.state).map_err(|source| {
         // The state is authenticated, so it is not damaged.
         let message = format!("{} cannot be used", file.display());
@@ -414,6 +441,7 @@ fn read(
         files: Vec::new(),
         changed: Vec::new(),
         missing: Vec::new(),
+        left_out: left_out(&view, None),
     };
     Ok((summary, contents, store, sections))
 }

@@ -361,9 +361,17 @@ routes! {
         body_bytes_max: Some(JSON_BYTES_MAX),
     }
     /// Streams an encrypted backup of the cluster.
+    ///
+    /// The backup itself records any image or volume that the member could not get, which
+    /// `coracle snapshot inspect` lists.
     SaveSnapshot: POST "/snapshot" ((), OrDefault<Fields<SnapshotRequest>>) -> Binary {
         permission: Permission::Masters { because: "a backup has the keys of the cluster" },
         body_bytes_max: Some(JSON_BYTES_MAX),
+    }
+    /// Returns the key that opens the cluster's backups.
+    GetBackupKey: GET "/snapshot/key" ((), NoBody) -> Json<BackupKeyFile> {
+        permission: Permission::Masters { because: "a backup has the keys of the cluster" },
+        consistency: Consistency::Linearizable,
     }
 
     // Fault injection

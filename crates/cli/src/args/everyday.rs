@@ -4,14 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{ClusterSelector, NamespaceOption, ParseError};
-
-/// A machine-readable output format.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Output {
-    Json,
-    Yaml,
-}
+use super::{ClusterSelector, NamespaceOption, Output, ParseError};
 
 #[derive(Debug, Args)]
 pub(crate) struct Status {

@@ -41,7 +41,7 @@ pub(crate) struct Simulate {
     /// or else of the last one
     #[arg(long)]
     pub(crate) logs: bool,
-    /// If a seed fails, draw its run in this HTML file
+    /// If a seed fails, draw its run in this HTML file, or on stdout with -
     #[arg(long, value_name = "FILE")]
     pub(crate) report: Option<PathBuf>,
     /// The kinds of faults, separated by commas, or `none`. Defaults to all: partition, latency,

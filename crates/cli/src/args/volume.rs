@@ -91,7 +91,7 @@ pub(crate) struct VolumeExport {
     /// The name of the PersistentVolumeClaim
     #[arg(value_name = "CLAIM", required_unless_present = "copy")]
     pub(crate) name: Option<String>,
-    /// The tar archive to create
+    /// The tar archive to create, or - for stdout
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: PathBuf,
     /// The claim's namespace

@@ -1,11 +1,9 @@
 //! `coracle profile` and `coracle core-dump`: save what a node has recorded of a WebAssembly guest.
 
-use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use coracle_disk::NewFile;
 use coracle_routes::table::{ReadCoreDump, RecordProfile};
 use coracle_routes::types::{ContainerParameters, ProfileParameters};
 use coracle_routes::{NoBody, Operation};
@@ -13,14 +11,15 @@ use coracle_routes::{NoBody, Operation};
 use super::logs::pod_of;
 use crate::args::{ClusterSelector, NamespaceOption};
 use crate::connection::{self, Connection};
-use crate::terminal::{note, print_line};
+use crate::output::Destination;
+use crate::terminal::note;
 
 /// A container, and the file to save to.
 #[derive(Debug, Args)]
 pub(crate) struct Diagnosed {
     /// NAME or KIND/NAME of a pod, or of a workload or Service to use one of its pods
     pub(crate) object: String,
-    /// The file to write or replace. Defaults to a name that begins with the pod's
+    /// The file to write or replace, or - for stdout. Defaults to a name that begins with the pod's
     file: Option<PathBuf>,
     /// The container, if the pod has several
     #[arg(short, long)]
@@ -48,6 +47,7 @@ pub(crate) async fn profile(profile: Profile) -> Result<()> {
     let file = target
         .file
         .unwrap_or_else(|| format!("{pod}.profile.json").into());
+    let file = Destination::replacing(&file)?;
     note(&format!("Profiling pod {pod} for {} s.", profile.seconds));
     let parameters = ProfileParameters {
         namespace: namespace.into(),
@@ -55,10 +55,9 @@ pub(crate) async fn profile(profile: Profile) -> Result<()> {
         container: target.container,
         seconds: Some(profile.seconds),
     };
-    save(&connection, RecordProfile, &parameters, &file).await?;
-    print_line(&format!(
-        "Wrote {}. Load it at https://profiler.firefox.com.",
-        file.display()
+    save(&connection, RecordProfile, &parameters, file).await?;
+    file.report(&format!(
+        "Wrote {file}. Load it at https://profiler.firefox.com."
     ));
     Ok(())
 }
@@ -70,16 +69,16 @@ pub(crate) async fn core_dump(target: Diagnosed) -> Result<()> {
     let file = target
         .file
         .unwrap_or_else(|| format!("{pod}.coredump").into());
+    let file = Destination::replacing(&file)?;
     let parameters = ContainerParameters {
         namespace: namespace.into(),
         name: pod,
         container: target.container,
     };
-    let saved = save(&connection, ReadCoreDump, &parameters, &file).await;
+    let saved = save(&connection, ReadCoreDump, &parameters, file).await;
     saved.with_context(|| format!("cannot save a core dump of pod {}", parameters.name))?;
-    print_line(&format!(
-        "Wrote {}. It holds the guest's memory, including any Secrets that the guest has read.",
-        file.display()
+    file.report(&format!(
+        "Wrote {file}. It holds the guest's memory, including any Secrets that the guest has read."
     ));
     Ok(())
 }
@@ -89,14 +88,11 @@ async fn save<O: Operation<Request = NoBody>>(
     connection: &Connection,
     operation: O,
     parameters: &O::Parameters,
-    file: &Path,
+    file: Destination<'_>,
 ) -> Result<()> {
-    let what = || format!("cannot write {}", file.display());
-    let mut new = NewFile::begin(file).with_context(what)?;
+    let mut output = file.begin_binary()?;
     connection
-        .download(operation, parameters, &(), |chunk| {
-            new.file().write_all(chunk).with_context(what)
-        })
+        .download(operation, parameters, &(), |chunk| output.append(chunk))
         .await?;
-    new.finish().with_context(what)
+    output.finish()
 }

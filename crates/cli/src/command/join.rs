@@ -63,6 +63,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         registries: join.registries,
         network: join.network,
         audit: join.audit,
+        backups: join.backups,
         selector: join.selector,
     };
     up::run_as(up, Some(join_args)).await

@@ -79,6 +79,7 @@ async fn replace(selector: &ClusterSelector, yes: bool) -> Result<()> {
     print_line(
         "Run `coracle user add` again for each user, and save a new backup: an earlier one restores the old keys.",
     );
+    print_line("Backups get a new key too. `coracle snapshot save` prints its path; keep a copy.");
     Ok(())
 }
 

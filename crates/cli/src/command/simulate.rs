@@ -18,6 +18,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::args::simulate::{Check, Simulate};
 use crate::failure::{self, WithExitCode};
 use crate::manifest::{self, Manifests};
+use crate::output::Destination;
 use crate::terminal::{interrupted, note, print_line, supports_color};
 
 /// The default filter of the log. Members warn about every fault that they notice, which would bury
@@ -37,6 +38,9 @@ const INTERRUPTED: WithExitCode = WithExitCode {
 };
 
 pub(crate) async fn run(args: Simulate) -> Result<()> {
+    let report = args.report.as_deref().map(Destination::replacing);
+    let report = report.transpose().context(CANNOT_RUN)?;
+    let print_line = |line: &str| report.map_or_else(|| print_line(line), |it| it.report(line));
     let simulation = prepare(&args).context(CANNOT_RUN)?;
     let Ended { result, progress } = run_until_interrupted(simulation)
         .await
@@ -58,9 +62,8 @@ pub(crate) async fn run(args: Simulate) -> Result<()> {
         Err(SimulationError::Bug(finding)) => {
             let replay = replay_command(&args, finding.seed());
             print_line(&finding.report(detail, &replay));
-            if let Some(path) = &args.report {
-                fs::write(path, finding.html(&replay))
-                    .with_context(|| format!("cannot write the report to {}", path.display()))?;
+            if let Some(report) = report {
+                report.write_text(&finding.html(&replay))?;
             }
             note(&speed(&progress));
             // A long timeline pushes the report's first line off the screen.

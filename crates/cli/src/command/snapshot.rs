@@ -1,20 +1,26 @@
-//! `coracle snapshot`: backs up a running cluster, inspects a backup, or restores a cluster from
-//! one.
+//! `coracle snapshot`: backs up a running cluster, inspects a backup, or restores a cluster or a
+//! namespace from one.
+
+mod namespace;
+mod objects;
+pub(super) mod record;
+pub(super) mod schedule;
 
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use coracle::BackupSummary;
+use coracle::cli::backup::inspect_stream;
 use coracle::cli::shell_word;
-use coracle::{BackupSummary, ErrorKind};
-use coracle_disk::NewFile;
-use coracle_routes::table::SaveSnapshot;
+use coracle_disk::{keep_backup_keys, kept_backup_keys};
+use coracle_routes::table::{GetBackupKey, SaveSnapshot};
 use coracle_routes::types::SnapshotRequest;
-use sha2::{Digest as _, Sha256};
 
 use crate::args::{BackupKey, ClusterSelector, SnapshotCommand};
-use crate::connection;
+use crate::connection::{self, Connection};
+use crate::output::Destination;
 use crate::terminal::{note, print_line};
 
 pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
@@ -28,9 +34,37 @@ pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
         SnapshotCommand::Inspect { file, key } => inspect(&file, &key),
         SnapshotCommand::Restore {
             file,
+            namespace: Some(name),
+            existing,
+            data_dir,
+            kubeconfig,
+            key,
+        } => {
+            let selector = ClusterSelector {
+                data_dir,
+                kubeconfig,
+            };
+            let connection = connection::connect(&selector).await?;
+            let key = backup_key_on(&connection, &key).await?;
+            Box::pin(namespace::restore(
+                &connection,
+                &file,
+                &key,
+                &name,
+                existing,
+            ))
+            .await
+        }
+        SnapshotCommand::Restore {
+            file,
             data_dir,
             key,
-        } => restore(&file, &data_dir, &key),
+            ..
+        } => restore(
+            &file,
+            &data_dir.context("pass --namespace or --data-dir")?,
+            &key,
+        ),
     }
 }
 
@@ -40,93 +74,114 @@ async fn save(
     state_only: bool,
     selector: &ClusterSelector,
 ) -> Result<()> {
-    if file.exists() {
-        bail!("{} already exists", file.display());
-    }
+    let destination = Destination::new_file(file)?;
     let passphrase = passphrase_file.map(passphrase).transpose()?;
     let connection = connection::connect(selector).await?;
+    let fetched = match passphrase {
+        Some(_) => None,
+        None => fetch_key(&connection).await?,
+    };
+    let key = match &passphrase {
+        Some(passphrase) => coracle::BackupKey::Passphrase(passphrase.clone()),
+        None => coracle::BackupKey::Known(fetched.iter().cloned().collect()),
+    };
     let request = SnapshotRequest {
         state_only,
-        passphrase: passphrase.clone(),
+        passphrase,
     };
-    let what = || format!("cannot write {}", file.display());
-    let mut new = NewFile::begin(file).with_context(what)?;
+    let summary = download(&connection, &request, key, destination).await?;
+
+    let objects: usize = summary.objects.values().sum();
+    destination.report(&format!(
+        "Saved {objects} objects at revision {} to {destination}.",
+        summary.revision
+    ));
+    let key_file = fetched.as_deref().and_then(keep_key);
+    let key_file = key_file.as_deref().or(summary.key_file.as_deref());
+    destination.report(&match key_file {
+        Some(key) => format!(
+            "It is encrypted with the key in {}: keep a copy of the key elsewhere; without it nobody can restore the backup.",
+            key.display()
+        ),
+        None => "It is encrypted with the passphrase: without it nobody can restore the backup.".into(),
+    });
+    destination.report(&restore_advice(destination, passphrase_file, key_file));
+    print_files(&summary, |line| destination.report(line));
+    if state_only {
+        destination.report("It leaves out all images and the files of all claims.");
+    }
+    check_is_complete(&summary, "the backup is saved, but it lacks")
+}
+
+/// Writes a backup, and returns the member's record of what it has and lacks. The backup is verified
+/// as it arrives, because standard output cannot be read back.
+async fn download(
+    connection: &Connection,
+    request: &SnapshotRequest,
+    key: coracle::BackupKey,
+    destination: Destination<'_>,
+) -> Result<BackupSummary> {
+    let mut output = destination.begin_binary()?;
+    let (reader, mut copy) = std::io::pipe()?;
+    let verifier = tokio::task::spawn_blocking(move || {
+        inspect_stream(Box::new(reader), Path::new("the backup"), &key)
+    });
     connection
-        .download(SaveSnapshot, &(), &request, |chunk| {
-            new.file().write_all(chunk).with_context(what)
+        .download(SaveSnapshot, &(), request, |chunk| {
+            // This fails only if the verifier has given up, and its result says why.
+            let _ = copy.write_all(chunk);
+            output.append(chunk)
         })
         .await?;
-    new.finish().with_context(what)?;
-    // Read the backup back to verify it and to report its contents.
-    let key = passphrase.map_or(coracle::BackupKey::Found, coracle::BackupKey::Passphrase);
-    match coracle::inspect_backup(file, &key) {
-        Ok(summary) => {
-            let objects: usize = summary.objects.values().sum();
-            print_line(&format!(
-                "Saved {objects} objects at revision {} to {}.",
-                summary.revision,
-                file.display()
+    drop(copy);
+    output.finish()?;
+    let summary = verifier.await?;
+    summary
+        .with_context(|| format!("the backup is saved to {destination}, but it cannot be verified"))
+}
+
+/// Returns the contents of the cluster's key file, or `None` if the member is too old to have one.
+async fn fetch_key(connection: &Connection) -> Result<Option<String>> {
+    let response = connection.call_unchecked(GetBackupKey, &(), &()).await?;
+    if response.status() == 404 {
+        return Ok(None);
+    }
+    Ok(Some(connection::decode::<GetBackupKey>(response)?.contents))
+}
+
+/// Stores the key on this machine, which may outlive the members, and returns its path.
+fn keep_key(contents: &str) -> Option<PathBuf> {
+    let directory = connection::key_dir().context("this user has no configuration directory");
+    match directory.and_then(|directory| Ok(keep_backup_keys(&directory, contents)?)) {
+        Ok(keys) => Some(keys.path().to_owned()),
+        Err(error) => {
+            note(&format!(
+                "warning: the key is only on the member's machine: {error:#}"
             ));
-            let key_file = summary.key_file.as_deref().map(keep_key);
-            print_line(&match &key_file {
-                Some(key) => format!(
-                    "It is encrypted with the key in {}: keep a copy of the key elsewhere; without it nobody can restore the backup.",
-                    key.display()
-                ),
-                None => {
-                    "It is encrypted with the passphrase: without it nobody can restore the backup."
-                        .into()
-                }
-            });
-            print_restore_command(file, passphrase_file, key_file.as_deref());
-            print_files(&summary);
-            check_is_complete(&summary, "the backup is saved, but it lacks")
+            None
         }
-        // The key is on another machine, so the backup cannot be verified here.
-        Err(error) if error.kind() == ErrorKind::Invalid => {
-            print_line(&format!(
-                "Saved to {}, but not verified: {error}.",
-                file.display()
-            ));
-            Ok(())
-        }
-        Err(error) => Err(error.into()),
     }
 }
 
-/// Returns the path of a copy of a backup's key, because `down --delete-data` and `keys rotate`
-/// destroy the original. If there can be no copy, warns and returns the original's path.
-fn keep_key(original: &Path) -> PathBuf {
-    copy_key(original).unwrap_or_else(|error| {
-        note(&format!(
-            "warning: cannot copy the key ({error}); copy it before you delete the cluster or rotate its key"
-        ));
-        original.to_owned()
-    })
-}
-
-fn copy_key(original: &Path) -> std::io::Result<PathBuf> {
-    let keys = fs::read(original)?;
-    // All backups with the same key share one copy.
-    let digest = format!("{:x}", Sha256::digest(&keys));
-    let path = original.with_extension(format!("backup-{}.key", &digest[..16]));
-    let mut copy = NewFile::begin(&path)?;
-    copy.file().write_all(&keys)?;
-    copy.finish()?;
-    Ok(path)
-}
-
-/// Prints the restore command now, because no member may be left to explain it later.
-fn print_restore_command(file: &Path, passphrase_file: Option<&Path>, key_file: Option<&Path>) {
+/// Gives the restore command now, because no member may be left to explain it later.
+fn restore_advice(
+    destination: Destination<'_>,
+    passphrase_file: Option<&Path>,
+    key_file: Option<&Path>,
+) -> String {
+    let file = match destination {
+        Destination::File(path) => path,
+        Destination::Stdout => Path::new("FILE"),
+    };
     let key = match (passphrase_file, key_file) {
         (Some(path), _) => format!(" --passphrase-file {}", shell_word(path)),
         (None, Some(path)) => format!(" --key-file {}", shell_word(path)),
         (None, None) => String::new(),
     };
-    print_line(&format!(
+    format!(
         "If all members are lost: coracle snapshot restore {} --data-dir DIR{key}",
         shell_word(file)
-    ));
+    )
 }
 
 fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
@@ -160,7 +215,7 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
     for (resource, count) in &summary.objects {
         print_line(&format!("  {resource:<52}{count}"));
     }
-    print_files(&summary);
+    print_files(&summary, print_line);
     for missing in &summary.missing {
         print_line(&format!("It lacks the {missing}"));
     }
@@ -183,7 +238,7 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
         "{} holds the cluster as it was at {saved_at}, revision {revision}.",
         data_dir.display()
     ));
-    print_files(&summary);
+    print_files(&summary, print_line);
     print_line(
         "Do not restart the old members: they would form a second cluster with the same keys.",
     );
@@ -197,13 +252,13 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
     check_is_complete(&summary, "the cluster is restored, but it lacks")
 }
 
-fn print_files(summary: &BackupSummary) {
+fn print_files(summary: &BackupSummary, print: impl Fn(&str)) {
     if !summary.files.is_empty() {
-        print_line("Images and volumes:");
+        print("Images and volumes:");
     }
     for part in &summary.files {
         let changed = summary.changed.contains(part);
-        print_line(&format!(
+        print(&format!(
             "  {part}{}",
             if changed {
                 " (its files changed while they were read, so they may be inconsistent)"
@@ -211,6 +266,9 @@ fn print_files(summary: &BackupSummary) {
                 ""
             }
         ));
+    }
+    for data in &summary.left_out {
+        print(&format!("It leaves out {data}."));
     }
 }
 
@@ -228,8 +286,23 @@ pub(super) fn backup_key(key: &BackupKey) -> Result<coracle::BackupKey> {
     Ok(match (&key.key_file, &key.passphrase_file) {
         (Some(file), _) => coracle::BackupKey::File(file.clone()),
         (None, Some(file)) => coracle::BackupKey::Passphrase(passphrase(file)?),
-        (None, None) => coracle::BackupKey::Found,
+        (None, None) => {
+            let kept = connection::key_dir().as_deref().map(kept_backup_keys);
+            coracle::BackupKey::Known(kept.unwrap_or_default())
+        }
     })
+}
+
+/// Like [`backup_key`], but the default also includes the running cluster's key.
+pub(super) async fn backup_key_on(
+    connection: &Connection,
+    key: &BackupKey,
+) -> Result<coracle::BackupKey> {
+    let mut key = backup_key(key)?;
+    if let coracle::BackupKey::Known(known) = &mut key {
+        known.extend(fetch_key(connection).await?);
+    }
+    Ok(key)
 }
 
 /// Reads a passphrase from the first line of a file.

@@ -3,12 +3,11 @@
 mod migrations;
 
 use std::fs::File;
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{ArgGroup, Args};
-use coracle_disk::NewFile;
 use coracle_routes::table::{ExportDatabase, ImportDatabase, MigrateDatabase, RunSql};
 use coracle_routes::types::{DatabaseParameters, MigrationRequest, SqlRequest, SqlResults};
 use serde_json::{Value, json};
@@ -16,6 +15,7 @@ use serde_json::{Value, json};
 use super::object::Object;
 use crate::args::{ClusterSelector, NamespaceOption, Output};
 use crate::connection::{self, Connection, Upload};
+use crate::output::Destination;
 use crate::terminal::{print_documents, print_line, table};
 
 /// What SQLite appends to the name of a database for its WAL and its journal.
@@ -35,7 +35,7 @@ pub(crate) struct Sql {
     /// Apply the .sql files of a directory that the database lacks, in the order of their versions
     #[arg(long, group = "action", value_name = "DIRECTORY")]
     migrations: Option<PathBuf>,
-    /// Write a consistent copy of the database to a new file
+    /// Write a consistent copy of the database to a new file, or to stdout with -
     #[arg(long, group = "action", value_name = "FILE")]
     export: Option<PathBuf>,
     /// Replace the whole database with a SQLite file
@@ -87,9 +87,7 @@ pub(crate) async fn run(sql: Sql) -> Result<()> {
 }
 
 async fn export(connection: &Connection, target: &DatabaseParameters, file: &Path) -> Result<()> {
-    if file.exists() {
-        bail!("{} already exists", file.display());
-    }
+    let destination = Destination::new_file(file)?;
     for suffix in LOG_SUFFIXES {
         let mut log = file.as_os_str().to_owned();
         log.push(suffix);
@@ -100,17 +98,16 @@ async fn export(connection: &Connection, target: &DatabaseParameters, file: &Pat
             );
         }
     }
-    let what = || format!("cannot write {}", file.display());
-    let mut new = NewFile::begin(file).with_context(what)?;
+    let mut output = destination.begin_binary()?;
     let mut bytes = 0;
     connection
         .download(ExportDatabase, target, &(), |chunk| {
             bytes += chunk.len();
-            new.file().write_all(chunk).with_context(what)
+            output.append(chunk)
         })
         .await?;
-    new.finish().with_context(what)?;
-    print_line(&format!("Exported {bytes} bytes to {}.", file.display()));
+    output.finish()?;
+    destination.report(&format!("Exported {bytes} bytes to {destination}."));
     Ok(())
 }
 

@@ -12,6 +12,7 @@ use coracle_routes::table::{GetStatus, ListPorts, ListVolumes};
 use coracle_routes::types::StatusParameters;
 use indicatif::HumanBytes;
 
+use super::snapshot::record;
 use super::volume::replicated;
 use crate::args::{ClusterSelector, Status};
 use crate::connection::{self, Connection};
@@ -79,6 +80,10 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     let failures = cause_lines(&connection, &failing).map(|line| paint(Tone::Bad, &line));
     section("Failing", failures);
     section("Volumes", volume_lines(&connection, &claim_risks).await);
+    section(
+        "Backups",
+        record::status_lines(&connection, members.as_ref(), &now).await,
+    );
     // If the caller lacks permission to list open ports, show all addresses.
     let open = connection.call(ListPorts, &(), &()).await.ok();
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {

@@ -12,6 +12,7 @@ use coracle_routes::table::{CreateToken, ListPorts, MeetMember};
 use coracle_routes::types::{AddressParameters, TokenRequest};
 use serde_json::Value;
 
+use super::snapshot::schedule;
 use crate::args::{Audit, ComposeOptions, Docker, HostNetwork, Network, Up};
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry, Owner, Written};
@@ -99,10 +100,12 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         member_options::report_running(&up, directory);
         return outcome;
     }
+    let given_backups = up.backups.clone();
     let up = match &data_dir {
         Some(directory) => member_options::restore(up, directory)?,
         None => up,
     };
+    schedule::check_options(&given_backups, &up, data_dir.as_deref())?;
     // Starting and serving share one signal listener, because tokio drops a signal that arrives
     // between two listeners.
     let mut interrupt = std::pin::pin!(interrupted());
@@ -510,6 +513,9 @@ async fn serve(
             .chain(others.iter().map(|(_, server)| server.clone()))
             .collect(),
     };
+    if cli::is_worker(cluster) && up.backups.directory.is_some() {
+        bail!("a worker cannot save backups; pass --backup-dir to a full member");
+    }
     if let Some(directory) = data_dir {
         // Release the old lock first, because Windows does not allow writes to a locked file.
         registration.lock = None;
@@ -558,8 +564,9 @@ async fn serve(
     let stop = stop_signal(cluster, interrupt);
     let mut stop = std::pin::pin!(stop);
     let following = follow_cluster(cluster, &path, written.clone(), &entry, &owner);
+    let backups = Box::pin(schedule::run(cluster, up));
     let mut announcing =
-        std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following) });
+        std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following, backups) });
     let work = async {
         let applied = async {
             import(&connection, manifests).await?;

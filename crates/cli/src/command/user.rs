@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::args::{UserAdd, UserCommand};
 use crate::connection::{self, Connection, Selected, encode};
 use crate::kubeconfig;
+use crate::output::Destination;
 use crate::terminal::{note, print_line};
 
 /// The label that sets a namespace's Pod Security level.
@@ -41,7 +42,8 @@ async fn add(add: UserAdd) -> Result<()> {
         .output
         .clone()
         .unwrap_or_else(|| PathBuf::from(format!("{}.kubeconfig", add.name)));
-    if file.exists() {
+    let output = Destination::replacing(&file)?;
+    if matches!(output, Destination::File(path) if path.exists()) {
         bail!(
             "{} already exists; choose another file with --output",
             file.display()
@@ -67,20 +69,18 @@ async fn add(add: UserAdd) -> Result<()> {
         "client-key-data": kubeconfig::base64(request.key.as_bytes()),
     });
     if let Some(namespace) = &add.namespace {
-        grant_namespace(&connection, &add.name, namespace).await?;
+        grant_namespace(&connection, &add.name, namespace, output).await?;
     }
-    kubeconfig::write_new(&file, &entry, &add.name, &user, add.namespace.as_deref())?;
-    print_line(&format!(
-        "{} lets {} use the cluster until {}.",
-        file.display(),
-        add.name,
-        signed.expires
+    kubeconfig::write_new(output, &entry, &add.name, &user, add.namespace.as_deref())?;
+    output.report(&format!(
+        "{output} lets {} use the cluster until {}.",
+        add.name, signed.expires
     ));
     if add.group.as_deref() != Some("system:masters") && add.namespace.is_none() {
-        print_line(
+        output.report(
             "Roles decide what the user may do: kubectl create clusterrolebinding, kubectl create rolebinding.",
         );
-        print_line(
+        output.report(
             "A user that may create pods can access the nodes' files. `--namespace NAME` gives the user a namespace that forbids that.",
         );
     }
@@ -89,7 +89,12 @@ async fn add(add: UserAdd) -> Result<()> {
 
 /// Makes a user the admin of a namespace. The Pod Security level is set before the role is bound,
 /// so that the user never has an unrestricted namespace.
-async fn grant_namespace(connection: &Connection, user: &str, namespace: &str) -> Result<()> {
+async fn grant_namespace(
+    connection: &Connection,
+    user: &str,
+    namespace: &str,
+    output: Destination<'_>,
+) -> Result<()> {
     if ["kube-system", "kube-public", "kube-node-lease"].contains(&namespace) {
         bail!("the namespace {namespace} is a system namespace; choose another one");
     }
@@ -134,7 +139,7 @@ async fn grant_namespace(connection: &Connection, user: &str, namespace: &str) -
         &binding,
     )
     .await?;
-    print_line(&format!(
+    output.report(&format!(
         "{user} is the admin of the namespace {namespace}, which enforces the Pod Security level {level}."
     ));
     if !found.is_null() && before == PodSecurityLevel::Privileged {

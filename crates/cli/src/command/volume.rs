@@ -4,26 +4,19 @@
 mod convert;
 mod export;
 pub(super) mod replicated;
+pub(super) mod restore;
 
-use std::io::Read as _;
-use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::storage::{
-    DATABASE, DIRECTORY, FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, Move,
-    RESTORE_PENDING, SELECTED_NODE,
-};
-use coracle::api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
-use coracle_routes::table::{UPLOAD_PIECE_BYTES_MAX, UploadVolume};
-use coracle_routes::types::UploadParameters;
+use coracle::api::storage::{FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, Move};
+use coracle::api::typed::{Node, PersistentVolume};
 use coracle_volume::ReplicatedVolume;
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::snapshot::backup_key;
-use crate::args::{BackupKey, Claim, Volume};
+use crate::args::{Claim, Volume};
 use crate::connection::{self, Connection, encode};
 use crate::terminal::{note, print_line};
 
@@ -81,7 +74,7 @@ pub(crate) async fn run(command: Volume) -> Result<()> {
             to,
             force,
             key,
-        } => restore(&claim, &from, &key, to, force).await,
+        } => restore::run(&claim, &from, &key, to, force).await,
         Volume::Export(arguments) => export::run(&arguments),
         Volume::Convert { claim, force } => {
             convert::run(&claim, convert::Conversion { force }).await
@@ -131,181 +124,8 @@ async fn until_removed(connection: &Connection, claim: &Claim, mut volume: Value
     Ok(volume)
 }
 
-async fn restore(
-    claim: &Claim,
-    file: &Path,
-    key: &BackupKey,
-    to: Option<String>,
-    force: bool,
-) -> Result<()> {
-    let connection = connection::connect(&claim.selector).await?;
-    let name = format!("{}/{}", claim.namespace.on(&connection), claim.name);
-    let (saved, mut archive) = coracle::cli::claim_in_backup(file, &backup_key(key)?, &name)?;
-    let (code, body) = connection
-        .send(
-            Method::GET,
-            &claim_path(&connection, claim),
-            None,
-            Vec::new(),
-        )
-        .await?;
-    let present = if code == 404 {
-        None
-    } else {
-        Some(connection::parse_json(code, &body)?)
-    };
-    let is_bound = present
-        .as_ref()
-        .is_some_and(|present| present["status"]["phase"] == "Bound");
-    let before = if is_bound {
-        volume_of(&connection, claim).await?
-    } else {
-        Value::Null
-    };
-    let to = to.or_else(|| current_node(&before));
-    let to = to.with_context(|| format!("the claim {name} has no node; choose one with --to"))?;
-    check(&connection, &before, &to).await?;
-    let transfer = Move {
-        id: new_id(),
-        to,
-        restores: true,
-        converts: false,
-        force,
-    };
-    // Upload the archive first, so that a failed upload leaves the claim untouched.
-    let mut offset = 0;
-    loop {
-        let mut chunk = Vec::new();
-        let read = (&mut archive)
-            .take(UPLOAD_PIECE_BYTES_MAX as u64)
-            .read_to_end(&mut chunk);
-        let length = read.with_context(|| format!("{} cannot be used", file.display()))?;
-        if length == 0 {
-            break;
-        }
-        let parameters = UploadParameters {
-            node: transfer.to.clone(),
-            upload: transfer.id.clone(),
-            offset: Some(offset),
-        };
-        let response = connection
-            .call_unchecked(UploadVolume, &parameters, &chunk.into())
-            .await?;
-        connection::check(&response)
-            .with_context(|| format!("cannot upload the files to node {}", transfer.to))?;
-        offset += length as u64;
-    }
-    if !is_bound {
-        bind(&connection, claim, &saved, present.is_some(), &transfer.to).await?;
-    }
-    // Check again, because the volume or the node may have changed during the upload.
-    let volume = volume_of(&connection, claim).await?;
-    check(&connection, &volume, &transfer.to).await?;
-    request_move(&connection, claim, &transfer).await?;
-    let volume = wait(&connection, claim, &transfer).await?;
-    if PersistentVolume(&volume).replicated_handle().is_some() {
-        print_line(&format!(
-            "The claim {} is restored, and its files are verified.",
-            claim.name
-        ));
-        if is_bound && !PersistentVolume(&before).awaits_restore() {
-            print_line(&format!(
-                "Any earlier files stay in volumes/{}.replaced-*.tar in the data directory of node {} until you delete them.",
-                PersistentVolume(&volume).metadata().name(),
-                transfer.to
-            ));
-        }
-        return Ok(());
-    }
-    print_line(&format!(
-        "The claim {} is restored on node {}, and its files are verified.",
-        claim.name, transfer.to
-    ));
-    if let Some(directory) =
-        annotation(&before, DIRECTORY).filter(|_| !PersistentVolume(&before).awaits_restore())
-    {
-        let suffix = if node_of(&before) == transfer.to {
-            ".replaced-*"
-        } else {
-            ""
-        };
-        print_line(&format!(
-            "Its earlier files stay in {directory}{suffix} on node {} until you delete them.",
-            node_of(&before)
-        ));
-    }
-    Ok(())
-}
-
-/// Binds a claim to an empty volume on a node, which no pod can use before the restore. A deleted
-/// claim is recreated from the backup.
-async fn bind(
-    connection: &Connection,
-    claim: &Claim,
-    saved: &Value,
-    exists: bool,
-    node: &str,
-) -> Result<()> {
-    let mut object =
-        json!({"metadata": {"annotations": {SELECTED_NODE: node, RESTORE_PENDING: "true"}}});
-    if exists {
-        connection
-            .json(
-                Method::PATCH,
-                &claim_path(connection, claim),
-                MERGE,
-                &object,
-            )
-            .await?;
-    } else {
-        object["apiVersion"] = "v1".into();
-        object["kind"] = "PersistentVolumeClaim".into();
-        object["metadata"]["name"] = claim.name.as_str().into();
-        object["metadata"]["labels"] = saved["metadata"]["labels"].clone();
-        if PersistentVolumeClaim(saved).is_database() {
-            object["metadata"]["annotations"][DATABASE] = "true".into();
-        }
-        for field in ["accessModes", "resources", "storageClassName"] {
-            object["spec"][field] = saved["spec"][field].clone();
-        }
-        let path = format!(
-            "/api/v1/namespaces/{}/persistentvolumeclaims",
-            encode(claim.namespace.on(connection))
-        );
-        connection
-            .json(Method::POST, &path, "application/json", &object)
-            .await?;
-    }
-    let start_time = Instant::now();
-    loop {
-        match volume_of(connection, claim).await {
-            // Wait until the node has finished its own writes to the new volume, which would
-            // conflict with the restore request.
-            Ok(volume)
-                if (annotation(&volume, DIRECTORY).is_some()
-                    || PersistentVolume(&volume).replicated_handle().is_some())
-                    && volume["status"]["phase"] == "Bound" =>
-            {
-                // The volume has inherited the annotation. Remove it from the claim, so that a copy
-                // of the claim's manifest does not wait for a restore.
-                let patch = json!({"metadata": {"annotations": {RESTORE_PENDING: null}}});
-                return connection
-                    .json(Method::PATCH, &claim_path(connection, claim), MERGE, &patch)
-                    .await
-                    .map(drop);
-            }
-            _ if start_time.elapsed() < SHORT_WAIT => tokio::time::sleep(POLL).await,
-            _ => bail!(
-                "no volume was provisioned for the claim; see `coracle why pvc/{} -n {}`",
-                claim.name,
-                claim.namespace.on(connection)
-            ),
-        }
-    }
-}
-
 /// Rejects a node that would never perform a move, and a volume that already has one pending.
-async fn check(connection: &Connection, volume: &Value, to: &str) -> Result<()> {
+pub(super) async fn check(connection: &Connection, volume: &Value, to: &str) -> Result<()> {
     if let Some(transfer) = PersistentVolume(volume).pending_move() {
         bail!(
             "the claim is being moved to node {}; wait, or run `coracle volume cancel`",
@@ -450,7 +270,7 @@ fn node_of(volume: &Value) -> &str {
 }
 
 /// Returns the node of a local volume, or a node with a copy of a replicated one.
-fn current_node(volume: &Value) -> Option<String> {
+pub(super) fn current_node(volume: &Value) -> Option<String> {
     let volume = PersistentVolume(volume);
     let Some(ReplicatedVolume { placement, .. }) = ReplicatedVolume::of(volume) else {
         return volume.local_node().map(str::to_owned);

@@ -233,7 +233,8 @@ fn the_advice_fits_the_file_that_is_wrong() {
         std::path::MAIN_SEPARATOR
     );
     let refusal = |file: &str, key: &str| {
-        let error = read_backup(&path(file), &BackupKey::File(path(key))).unwrap_err();
+        let opened = Box::new(std::fs::File::open(path(file)).unwrap());
+        let error = read_backup(opened, &path(file), &BackupKey::File(path(key))).unwrap_err();
         let text = match std::error::Error::source(&error) {
             Some(cause) => format!("{error}: {cause}"),
             None => error.to_string(),

@@ -15,8 +15,9 @@ use coracle_volume::ReplicatedVolume;
 use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
+use super::{BackupReport, BackupStream};
 use crate::image_copies::{ImageReplicator, ReplicationError};
 use crate::volumes::{VolumeError, Volumes};
 
@@ -66,11 +67,20 @@ impl std::fmt::Display for Part {
 }
 
 /// Streams a whole backup: the state, followed by the images and volumes of a view. A part that no
-/// node sends is recorded as missing.
-pub fn stream(pieces: BackupPieces, files: Option<(ImageReplicator, Volumes, View)>) -> Chunks {
+/// node sends is recorded as missing, in the backup and in the report.
+pub fn stream(
+    pieces: BackupPieces,
+    report: BackupReport,
+    files: Option<(ImageReplicator, Volumes, View)>,
+) -> BackupStream {
+    let (finished, final_report) = oneshot::channel();
     let (out, chunks) = mpsc::channel(CHUNKS_MAX);
     let task = coracle_network::task::spawn(async move {
-        let mut writer = Writer { pieces, out };
+        let mut writer = Writer {
+            pieces,
+            report,
+            out,
+        };
         writer.flush().await?;
         if let Some((copies, volumes, view)) = files {
             let shutdown = copies.link.replica.shutdown.clone();
@@ -82,13 +92,19 @@ pub fn stream(pieces: BackupPieces, files: Option<(ImageReplicator, Volumes, Vie
         for chunk in writer.pieces.finish() {
             writer.out.send(chunk).await.map_err(io::Error::other)?;
         }
+        // A client of the API reads the backup's own record instead.
+        let _ = finished.send(writer.report);
         Ok(())
     });
-    transfer::sent_by(task, chunks)
+    BackupStream {
+        chunks: transfer::sent_by(task, chunks),
+        report: final_report,
+    }
 }
 
 struct Writer {
     pieces: BackupPieces,
+    report: BackupReport,
     out: mpsc::Sender<Bytes>,
 }
 
@@ -159,6 +175,7 @@ impl Writer {
         };
         if !failure.is_empty() {
             tracing::warn!(%part, reason = failure, "a part is missing from the backup");
+            self.report.missing.push(format!("{part}: {failure}"));
         }
         self.end_with(&[]).await?;
         self.end_with(failure.as_bytes()).await
@@ -176,6 +193,11 @@ impl Writer {
         }
         Ok(())
     }
+}
+
+/// Whether a complete backup has a part for this volume.
+pub(super) fn has_files(volume: &Value) -> bool {
+    holders_of(volume).is_some()
 }
 
 /// Returns the nodes to ask for a volume's files, in order, or `None` if Coracle stores no files

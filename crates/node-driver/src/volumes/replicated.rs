@@ -114,21 +114,21 @@ pub(crate) fn restored_archive(root: &Path, name: &str) -> PathBuf {
     root.join(RESTORED).join(name)
 }
 
-/// Durably writes a tar archive of a volume, with its files in the directory `files`. If the archive
+/// Writes a tar archive of a volume, with its files in the directory `files`. If the archive
 /// ends before the last of them, the result says why.
 ///
 /// # Errors
 ///
-/// Fails if `path` cannot be written.
-pub fn save_archive(volume: &dyn FileSystem, path: &Path) -> io::Result<Option<String>> {
-    let mut file = NewFile::begin(path)?;
-    let summary = write_archive(volume, &mut file)?;
-    file.finish()?;
-    Ok(summary.error)
+/// Fails if `out` cannot be written.
+pub fn save_archive(
+    volume: &dyn FileSystem,
+    out: &mut dyn io::Write,
+) -> io::Result<Option<String>> {
+    Ok(write_archive(volume, out)?.error)
 }
 
-fn write_archive(volume: &dyn FileSystem, file: &mut NewFile) -> io::Result<archive::Summary> {
-    let mut out = BufWriter::new(file.file());
+fn write_archive(volume: &dyn FileSystem, out: &mut dyn io::Write) -> io::Result<archive::Summary> {
+    let mut out = BufWriter::new(out);
     let summary = archive::export(volume, &mut out)?;
     out.flush()?;
     Ok(summary)
@@ -142,7 +142,7 @@ fn save_aside(volume: &dyn FileSystem, directory: &Path) -> io::Result<()> {
     }
     let path = replaced(directory).with_added_extension("tar");
     let mut file = NewFile::begin(&path)?;
-    let summary = write_archive(volume, &mut file)?;
+    let summary = write_archive(volume, file.file())?;
     if let Some(error) = summary.error {
         // Damaged files may be the reason for the restore. Any other failure must stop it.
         if !summary.is_damaged {

@@ -98,9 +98,16 @@ pub struct SnapshotRequest {
     /// Whether to leave out the imported images and the files of local volumes.
     #[serde(deserialize_with = "flag")]
     pub state_only: bool,
-    /// Encrypts the backup, in place of the data directory's key.
+    /// Encrypts the backup, in place of the cluster's backup key.
     #[serde(deserialize_with = "text")]
     pub passphrase: Option<String>,
+}
+
+/// The key that opens a cluster's backups.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupKeyFile {
+    /// The contents of a file for `--key-file`.
+    pub contents: String,
 }
 
 /// One fault, or an array of them.

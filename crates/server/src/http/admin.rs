@@ -413,9 +413,9 @@ pub(super) async fn snapshot(
     user: &UserInfo,
     request: SnapshotRequest,
 ) -> Result<Response<Body>, Status> {
-    let chunks = server.save(request.passphrase, !request.state_only).await?;
+    let backup = server.save(request.passphrase, !request.state_only).await?;
     tracing::info!(user = user.name, "a backup is saved");
-    let mut response = Response::new(Body::from_stream(chunks));
+    let mut response = Response::new(Body::from_stream(backup.chunks));
     response.headers_mut().insert(
         CONTENT_TYPE,
         HeaderValue::from_static("application/octet-stream"),

@@ -23,7 +23,7 @@ use coracle_node_driver::component::route as calls;
 use coracle_node_driver::key_values::route as key_values;
 #[allow(clippy::wildcard_imports, reason = "the dispatcher names every row")]
 use coracle_routes::table::*;
-use coracle_routes::types::{Empty, ImageList, OpenPorts, PrunedImages};
+use coracle_routes::types::{BackupKeyFile, Empty, ImageList, OpenPorts, PrunedImages};
 use coracle_routes::{Consistency, Found, Operation, Payload, Permission, Rules, Slot};
 use http::Response;
 use http::request::Parts;
@@ -511,6 +511,10 @@ impl<'a> Incoming<'a> {
             }
             RouteId::SaveSnapshot => {
                 admin::snapshot(server, user, decode(SaveSnapshot, bytes)?).await?
+            }
+            RouteId::GetBackupKey => {
+                let contents = server.api.keyring.identity().backup_key_file();
+                reply(GetBackupKey, &BackupKeyFile { contents })
             }
 
             RouteId::ListFaults => reply(ListFaults, &faults::list(injector()?)),

@@ -10,17 +10,17 @@ use coracle_apiserver::RequestInfo;
 use coracle_apiserver::rbac::check_request;
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Credential;
-use coracle_disk::BackupSource;
+use coracle_disk::{BackupSource, keep_backup_keys};
 use coracle_engine::{Reply, Requester};
 use coracle_member_handle::inbox::Message;
 use coracle_member_handle::metrics::Metrics;
 use coracle_member_handle::replica::{Replica, stopping};
 use coracle_member_handle::supervisor::Supervisor;
 use coracle_network::services::OpenPorts;
+use coracle_node_driver::backup::{self, BackupReport, BackupStream};
 use coracle_node_driver::images::Images;
 use coracle_node_driver::logs::LogStore;
 use coracle_os::task::spawn_blocking;
-use coracle_peers::transfer::Chunks;
 use coracle_routes::types::{NewToken, TokenRequest};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -63,9 +63,8 @@ pub struct HttpServer {
     pub supervisor: Arc<Supervisor>,
     pub access: Access,
     pub origin: Origin,
-    /// The inputs for a backup, except for the identity, which can change and is filled in for each
-    /// backup.
-    pub backup: BackupSource,
+    /// The directory of the data key, which also gets the backup key. A cluster in memory has none.
+    pub key_directory: Option<std::path::PathBuf>,
     pub images: Arc<Images>,
     pub logs: Arc<LogStore>,
     pub metrics: Arc<Metrics>,
@@ -108,14 +107,14 @@ impl HttpServer {
         crate::admit::create(&self.api, client, issuer, request).await
     }
 
-    /// Streams a backup of every write acknowledged before this call. It is sealed with the data
-    /// directory's keys, or with `passphrase` if given. `with_files` adds the imported images and
+    /// Streams a backup of every write acknowledged before this call. It is sealed with the
+    /// cluster's backup key, or with `passphrase` if given. `with_files` adds the imported images and
     /// the files of local volumes.
     pub async fn save(
         &self,
         passphrase: Option<String>,
         with_files: bool,
-    ) -> Result<Chunks, Status> {
+    ) -> Result<BackupStream, Status> {
         self.replica.check_is_full()?;
         self.replica.read().await?;
         // Read the keys before the state. A restored member can follow its state to newer keys, but
@@ -126,32 +125,38 @@ impl HttpServer {
             let fresh = Identity::generate(identity.pod_range, None).map_err(Status::internal)?;
             identity = Arc::new(fresh);
         }
-        let source = BackupSource {
-            identity: identity.files(),
-            ..self.backup.clone()
-        };
+        let key_directory = self.key_directory.clone().filter(|_| passphrase.is_none());
         let (reply, state) = oneshot::channel();
         self.replica.control_loop.send(Message::State(reply)).await;
         let (view, (index, term)) = state.await.map_err(|_| stopping())?;
         let files = with_files.then(|| (self.api.copies(), self.api.volumes(), view.clone()));
         let now = self.replica.now().wall;
         let saved = spawn_blocking(move || {
-            coracle_node_driver::backup::save(
-                &source,
-                &view,
-                index,
-                term,
-                now,
-                passphrase.as_deref(),
-            )
+            let sealer = key_directory
+                .map(|directory| keep_backup_keys(&directory, &identity.backup_key_file()))
+                .transpose()
+                .map_err(|error| {
+                    Status::internal(format!(
+                        "{error}; a backup with a passphrase needs no key file"
+                    ))
+                })?;
+            let report = BackupReport {
+                key_file: sealer.as_ref().map(|sealer| sealer.path().to_owned()),
+                left_out: backup::left_out(&view, None),
+                missing: Vec::new(),
+            };
+            let source = BackupSource {
+                identity: identity.files(),
+                sealer,
+            };
+            let pieces = backup::save(&source, &view, index, term, now, passphrase.as_deref())
+                .map_err(|error| Status::bad_request(error.to_string()))?;
+            Ok::<_, Status>((pieces, report))
         });
-        let saved = saved
+        let (pieces, report) = saved
             .await
-            .map_err(|error| Status::internal(format!("cannot create the backup: {error}")))?;
-        Ok(coracle_node_driver::backup::parts::stream(
-            saved.map_err(|error| Status::bad_request(error.to_string()))?,
-            files,
-        ))
+            .map_err(|error| Status::internal(format!("cannot create the backup: {error}")))??;
+        Ok(backup::parts::stream(pieces, report, files))
     }
 }
 

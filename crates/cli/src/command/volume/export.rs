@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use coracle::cli::{LocalVolume, local_volumes, save_archive};
 use coracle_disk::volume::Salvage;
 use coracle_volume::{DamagedFile, Mount};
@@ -10,18 +10,19 @@ use coracle_volume::{DamagedFile, Mount};
 use crate::args::VolumeExport;
 use crate::command::claims;
 use crate::connection;
-use crate::terminal::{note, print_line};
+use crate::output::Destination;
+use crate::terminal::note;
 
 pub(super) fn run(export: &VolumeExport) -> Result<()> {
-    let output = export.output.display();
-    ensure!(!export.output.exists(), "{output} already exists");
+    let output = Destination::new_file(&export.output)?;
     let copy = export.copy.clone().map_or_else(|| find_copy(export), Ok)?;
     note(&format!("Reading the copy in {}.", copy.display()));
     let files = Mount::new(Salvage::open(&copy)?);
-    let early_end =
-        save_archive(&files, &export.output).with_context(|| format!("cannot write {output}"))?;
+    let mut archive = output.begin_binary()?;
+    let early_end = save_archive(&files, &mut archive).with_context(|| output.failure())?;
+    archive.finish()?;
     let losses = files.backend().losses();
-    print_line(&match losses.last_change {
+    output.report(&match losses.last_change {
         Some(time) => format!("Saved the files to {output}. Their last change was at {time}."),
         None => format!("Saved {output}, which has no files."),
     });
@@ -37,7 +38,7 @@ pub(super) fn run(export: &VolumeExport) -> Result<()> {
     if claims::warn("This is missing:", &missing) {
         bail!("the archive is saved, but it is incomplete");
     }
-    print_line("Everything in this copy was read and verified.");
+    output.report("Everything in this copy was read and verified.");
     Ok(())
 }
 

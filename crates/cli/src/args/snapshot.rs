@@ -1,0 +1,103 @@
+//! The arguments of `coracle snapshot`, and a member's options for scheduled backups.
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+
+use super::{ClusterSelector, seconds};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Save a backup of the running cluster
+    ///
+    /// The backup contains every object, including Secrets, and the cluster's own keys. It is
+    /// encrypted with a passphrase or, by default, with the cluster's backup key, which this command
+    /// copies to the configuration directory (`coracle/keys`). You need one of them to restore it.
+    /// Keep a copy of the key, and store it separately from the backup.
+    ///
+    /// The backup also contains imported images and the files of volumes. If any of them is
+    /// missing, the command fails but keeps the file.
+    Save {
+        /// The file to write, or - for stdout
+        file: PathBuf,
+        /// Encrypt the backup with the passphrase in this file instead of the cluster's backup key
+        #[arg(long, value_name = "FILE")]
+        passphrase_file: Option<PathBuf>,
+        /// Leave out images and volume files
+        #[arg(long)]
+        state_only: bool,
+        #[command(flatten)]
+        selector: ClusterSelector,
+    },
+    /// Verify a backup and summarize its contents
+    Inspect {
+        /// The backup file
+        file: PathBuf,
+        #[command(flatten)]
+        key: BackupKey,
+    },
+    /// Restore one namespace into the running cluster, or a whole cluster on any machine
+    ///
+    /// With --namespace, this restores that namespace's objects, images, key-value data and claims.
+    /// It deletes nothing, and creates the workloads only after their data is back.
+    ///
+    /// Otherwise it creates a one-member cluster in --data-dir. Clients can keep using their
+    /// kubeconfig. Their watches expire, so they relist. Never restart the old members, because they
+    /// would form a second cluster with the same keys.
+    #[command(group(ArgGroup::new("target").args(["namespace", "data_dir"]).required(true).multiple(true)))]
+    Restore {
+        /// The backup file
+        file: PathBuf,
+        /// The namespace to restore into the running cluster
+        #[arg(short, long)]
+        namespace: Option<String>,
+        /// What to do with anything that exists and differs. By default, the restore lists it and
+        /// changes nothing
+        #[arg(long, value_name = "WHAT", requires = "namespace")]
+        existing: Option<Existing>,
+        /// The data directory to create. With --namespace, that of the running cluster
+        #[arg(long, value_name = "DIR")]
+        data_dir: Option<PathBuf>,
+        /// The kubeconfig file to use instead of $KUBECONFIG or ~/.kube/config
+        #[arg(long, value_name = "FILE", requires = "namespace")]
+        kubeconfig: Option<PathBuf>,
+        #[command(flatten)]
+        key: BackupKey,
+    },
+}
+
+/// The key or passphrase that decrypts a backup.
+#[derive(Debug, Args)]
+#[group(multiple = false)]
+pub(crate) struct BackupKey {
+    /// The backup key of the saved cluster. Defaults to the keys that this machine has
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// A file with the passphrase that the backup was saved with
+    #[arg(long, value_name = "FILE")]
+    pub(crate) passphrase_file: Option<PathBuf>,
+}
+
+/// What a restore does with something that exists and differs from the backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Existing {
+    /// Leave it as it is
+    Keep,
+    /// Replace it with the backup's version
+    Replace,
+}
+
+/// The options of scheduled backups.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Backups")]
+pub(crate) struct Backups {
+    /// Save backups of the whole cluster in this directory, which must exist
+    #[arg(id = "backup_dir", long = "backup-dir", value_name = "DIR")]
+    pub(crate) directory: Option<PathBuf>,
+    /// The time between backups. Defaults to 12h
+    #[arg(id = "backup_every", long = "backup-every", value_name = "TIME", value_parser = seconds)]
+    pub(crate) every_seconds: Option<u64>,
+    /// How many complete backups to keep. Defaults to 5
+    #[arg(id = "backup_keep", long = "backup-keep", value_name = "N")]
+    pub(crate) keep: Option<std::num::NonZeroUsize>,
+}

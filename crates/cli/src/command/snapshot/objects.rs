@@ -1,0 +1,178 @@
+//! The rules for restoring a namespace's objects: which ones, in which order, and without which
+//! fields. They mostly follow Velero's.
+
+use coracle::api::json::{items, text};
+use coracle::api::resources::{
+    CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES,
+    ENDPOINTS, EVENTS, JOBS, LEASES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_QUOTAS,
+    SECRETS, SERVICES, STATEFUL_SETS, kind_of,
+};
+use coracle::api::storage::{
+    BOUND_BY_CONTROLLER, REPLICATED_CLASS, RESTORE_PENDING, SELECTED_NODE,
+};
+use coracle::api::typed::{AnyObject, Job, PersistentVolume, Pod, Service};
+use coracle::api::{FOREGROUND, GroupResource, ORPHAN, Resource};
+use coracle::cli::backup::namespace::{SavedClaim, SavedObject};
+use serde_json::{Value, json};
+
+const WORKLOADS: [GroupResource; 8] = [
+    CRON_JOBS,
+    DAEMON_SETS,
+    DEPLOYMENTS,
+    JOBS,
+    PODS,
+    REPLICA_SETS,
+    REPLICATION_CONTROLLERS,
+    STATEFUL_SETS,
+];
+/// What controllers record about one incarnation of an object.
+const STALE_ANNOTATIONS: [&str; 7] = [
+    "deployment.kubernetes.io/revision",
+    "deprecated.daemonset.template.generation",
+    "kubernetes.io/service-account.uid",
+    "pv.kubernetes.io/bind-completed",
+    BOUND_BY_CONTROLLER,
+    RESTORE_PENDING,
+    SELECTED_NODE,
+];
+const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+/// When an object is restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    /// What pods need, such as Services and NetworkPolicies.
+    Configuration,
+    /// The cluster deletes a token's Secret unless its ServiceAccount exists.
+    Secrets,
+    /// After the data, so that nothing starts empty.
+    Workloads,
+    /// After what they own, which an operator would otherwise generate again.
+    CustomResources,
+    /// Last, because objects may be older than the quota that would now refuse them.
+    Quotas,
+}
+
+pub(super) fn stage(resource: &GroupResource) -> Stage {
+    if *resource == SECRETS {
+        Stage::Secrets
+    } else if WORKLOADS.contains(resource) {
+        Stage::Workloads
+    } else if *resource == RESOURCE_QUOTAS {
+        Stage::Quotas
+    } else if kind_of(resource).is_none() {
+        Stage::CustomResources
+    } else {
+        Stage::Configuration
+    }
+}
+
+pub(super) fn name(object: &SavedObject) -> &str {
+    AnyObject(&object.value).metadata().name()
+}
+
+/// Returns a name such as `deployment/web`.
+pub(super) fn title(object: &SavedObject) -> String {
+    format!(
+        "{}/{}",
+        object.resource.gvk.kind.to_lowercase(),
+        name(object)
+    )
+}
+
+/// Whether an object is short-lived, or the cluster creates it again from the others.
+pub(super) fn is_derived(object: &SavedObject, all: &[SavedObject]) -> bool {
+    let resource = &object.resource.group_resource;
+    let mut owners = items(&object.value["metadata"], "ownerReferences").iter();
+    let controller = owners.find(|owner| owner["controller"] == true);
+    if [EVENTS, LEASES].contains(resource) {
+        true
+    } else if [PODS, REPLICA_SETS, CONTROLLER_REVISIONS, ENDPOINT_SLICES].contains(resource) {
+        controller.is_some()
+    } else if *resource == ENDPOINTS {
+        all.iter().any(|other| {
+            other.resource.group_resource == SERVICES
+                && name(other) == name(object)
+                && Service(&other.value).pod_selector().is_some()
+        })
+    } else if *resource == CONFIG_MAPS {
+        name(object) == "kube-root-ca.crt"
+    } else {
+        // The Job of a CronJob, or the claim of an ephemeral volume.
+        controller.is_some_and(|owner| matches!(text(owner, "kind"), "CronJob" | "Pod"))
+    }
+}
+
+/// Whether creating the object would repeat work that is done.
+pub(super) fn has_finished(object: &SavedObject) -> bool {
+    let resource = &object.resource.group_resource;
+    (*resource == PODS && Pod(&object.value).is_terminal())
+        || (*resource == JOBS && Job(&object.value).finished().is_some())
+}
+
+/// Returns an object without what the cluster has assigned to it. Two objects are the same to a
+/// restore if these are equal.
+pub(super) fn desired(kind: &Resource, stored: &Value) -> Value {
+    let resource = &kind.group_resource;
+    let mut object = stored.clone();
+    let metadata = &stored["metadata"];
+    let map = |field: &str| metadata[field].as_object().cloned().unwrap_or_default();
+    let finalizers: Vec<&Value> = items(metadata, "finalizers")
+        .iter()
+        .filter(|name| **name != FOREGROUND && **name != ORPHAN)
+        .collect();
+    object["metadata"] = json!({
+        "name": metadata["name"],
+        "labels": map("labels"),
+        "annotations": map("annotations"),
+        "finalizers": finalizers,
+    });
+    // Without the subresource, the status of a custom resource is a field like any other.
+    if kind.subresource("status").is_some() {
+        remove(&mut object, "", &["status"]);
+    }
+    remove(&mut object, "/metadata/annotations", &STALE_ANNOTATIONS);
+    if *resource == SERVICES && !Service(stored).is_headless() {
+        remove(&mut object, "/spec", &["clusterIP", "clusterIPs"]);
+    } else if *resource == PODS {
+        remove(&mut object, "/spec", &["ephemeralContainers", "priority"]);
+        // A field manager owns the node's name only if the pod's author chose it.
+        let mut managers = items(metadata, "managedFields").iter();
+        if !managers.any(|manager| manager["fieldsV1"]["f:spec"]["f:nodeName"].is_object()) {
+            remove(&mut object, "/spec", &["nodeName"]);
+        }
+    } else if *resource == JOBS && stored["spec"]["manualSelector"] != true {
+        remove(&mut object, "/spec", &["selector"]);
+        remove(&mut object, "/metadata/labels", &JOB_UID_LABELS);
+        remove(
+            &mut object,
+            "/spec/template/metadata/labels",
+            &JOB_UID_LABELS,
+        );
+    } else if *resource == SECRETS && stored["type"] == "kubernetes.io/service-account-token" {
+        // The token names the UID of the former ServiceAccount.
+        remove(&mut object, "/data", &["token", "ca.crt"]);
+    }
+    object
+}
+
+/// Returns a claim that gets a new volume. If it had files, no pod can use it until they are back.
+pub(super) fn desired_claim(saved: &SavedClaim) -> Value {
+    let mut claim = desired(&saved.object.resource, &saved.object.value);
+    let volume = PersistentVolume(&saved.volume);
+    if volume.is_managed() {
+        remove(&mut claim, "/spec", &["volumeName", "selector"]);
+    }
+    if volume.was_converted() {
+        claim["spec"]["storageClassName"] = REPLICATED_CLASS.into();
+    }
+    if saved.files.is_some() {
+        claim["metadata"]["annotations"][RESTORE_PENDING] = "true".into();
+    }
+    claim
+}
+
+fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
+    if let Some(Value::Object(map)) = object.pointer_mut(pointer) {
+        map.retain(|field, _| !fields.contains(&field.as_str()));
+    }
+}

@@ -1,0 +1,114 @@
+//! What each member with a backup schedule last reported. The records are in a ConfigMap, as in k3s,
+//! so that `coracle status` shows them on any member, even while their own is switched off.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use coracle::why::{Members, relative};
+use coracle_base::Timestamp;
+use http::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::connection::{self, Connection};
+use crate::terminal::{Tone, paint};
+
+const CONFIG_MAP: &str = "/api/v1/namespaces/kube-system/configmaps/coracle-backups";
+/// How long `status` waits for the records. It is needed most when the cluster has no leader.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Record {
+    pub(super) directory: String,
+    pub(super) every_seconds: u64,
+    /// When the newest complete backup in the directory was started.
+    pub(super) last_complete: Option<Timestamp>,
+    /// Why the last attempt gave no complete backup, or did not remove the old ones.
+    pub(super) problem: Option<String>,
+    pub(super) key_file: Option<String>,
+    pub(super) left_out: Option<String>,
+}
+
+impl Record {
+    pub(super) async fn read(connection: &Connection, member: &str) -> Option<Self> {
+        let map = connection.get(CONFIG_MAP).await.ok()?;
+        serde_json::from_str(map["data"][member].as_str()?).ok()
+    }
+
+    pub(super) async fn publish(&self, connection: &Connection, member: &str) -> Result<()> {
+        let map = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "coracle-backups"},
+            "data": {member: serde_json::to_string(self)?},
+        });
+        // Each member is a field manager, so it leaves the records of the others alone.
+        let path = format!("{CONFIG_MAP}?fieldManager={member:.128}&force=true");
+        connection
+            .json(Method::PATCH, &path, "application/apply-patch+yaml", &map)
+            .await?;
+        Ok(())
+    }
+
+    pub(super) async fn withdraw(connection: &Connection, member: &str) -> Result<()> {
+        let patch = json!({"data": {member: null}}).to_string();
+        let kind = Some("application/merge-patch+json");
+        match connection
+            .send(Method::PATCH, CONFIG_MAP, kind, patch.into())
+            .await?
+        {
+            (404, _) => Ok(()),
+            (code, body) => connection::parse_json(code, &body).map(drop),
+        }
+    }
+
+    fn lines(&self, member: &str, now: Timestamp) -> Vec<String> {
+        let place = format!("in {} on {member}", self.directory);
+        let mut lines = vec![match self.last_complete {
+            None => paint(Tone::Bad, &format!("no complete one {place}")),
+            Some(time) => {
+                let age = relative(&time.rfc3339(), &now.rfc3339());
+                let line = format!("last complete one {age}, {place}");
+                // A backup takes time, so it is overdue only once a whole interval is missed.
+                if now.saturating_since(time).as_secs() / 2 > self.every_seconds {
+                    paint(Tone::Bad, &format!("{line}: the next is overdue"))
+                } else {
+                    line
+                }
+            }
+        }];
+        lines.extend(self.problem.iter().map(|it| paint(Tone::Bad, it)));
+        lines.extend(
+            self.left_out
+                .iter()
+                .map(|it| format!("they leave out {it}")),
+        );
+        lines.extend(
+            self.key_file
+                .iter()
+                .map(|it| format!("keep a copy of their key, {it}")),
+        );
+        lines
+    }
+}
+
+/// Describes the schedules of the current members, for a caller who may read both.
+pub(crate) async fn status_lines(
+    connection: &Connection,
+    members: Option<&Members>,
+    now: &str,
+) -> Vec<String> {
+    let (Some(members), Ok(now)) = (members, Timestamp::parse(now)) else {
+        return Vec::new();
+    };
+    let path = format!("{CONFIG_MAP}?resourceVersion=0");
+    let Ok(Ok(map)) = tokio::time::timeout(READ_TIMEOUT, connection.get(&path)).await else {
+        return Vec::new();
+    };
+    let described = members.items.iter().filter_map(|member| {
+        let record: Record = serde_json::from_str(map["data"][&member.name].as_str()?).ok()?;
+        Some(record.lines(&member.name, now))
+    });
+    described.flatten().collect()
+}

@@ -1,0 +1,291 @@
+//! Reads one namespace from a backup, for a client that restores it through the API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use coracle_api::cluster::images::{ClusterImage, IMAGES, namespace_of_image};
+use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS};
+use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
+use coracle_api::{Object, ObjectKey, Registry, Resource};
+use coracle_disk::{BackupKey, BackupSections, read_backup};
+pub use coracle_key_value::StoredValue;
+use coracle_member_handle::{Error, ErrorKind};
+use coracle_runtime::canonical_image_name;
+use coracle_store::View;
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use super::parts::{self, Part, PartError};
+use super::{left_out, open, read, unusable};
+use crate::volumes::archive;
+
+/// Everything that a verified backup has of one namespace.
+#[derive(Debug)]
+pub struct SavedNamespace {
+    /// In RFC 3339 format.
+    pub saved_at: String,
+    pub namespace: SavedObject,
+    /// All objects that the API serves, except for claims.
+    pub objects: Vec<SavedObject>,
+    pub claims: Vec<SavedClaim>,
+    pub values: Vec<StoredValue>,
+    /// The imported images that belong to the namespace, or that one of its objects names.
+    pub images: Vec<SavedImage>,
+    /// See [`super::BackupSummary::left_out`].
+    pub left_out: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct SavedObject {
+    pub resource: Resource,
+    pub value: Value,
+}
+
+#[derive(Debug)]
+pub struct SavedClaim {
+    pub object: SavedObject,
+    /// Its PersistentVolume, or null.
+    pub volume: Value,
+    /// `None` if Coracle stored no files for it.
+    pub files: Option<Contents>,
+}
+
+#[derive(Debug)]
+pub struct SavedImage {
+    pub name: String,
+    pub digest: String,
+    pub contents: Contents,
+}
+
+/// Where the bytes of an image or a volume are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Contents {
+    /// In the part that [`PartReader::skip_to`] finds by this number.
+    Part(usize),
+    /// The backup lacks them for this reason.
+    Missing(String),
+}
+
+impl Contents {
+    fn not_saved() -> Self {
+        Self::Missing("the backup has only the cluster's state".into())
+    }
+}
+
+impl SavedImage {
+    /// Whether a name, in any spelling, is this image's.
+    pub fn has_name(&self, name: &str) -> bool {
+        canonical_image_name(name).ok() == canonical_image_name(&self.name).ok()
+    }
+}
+
+impl SavedObject {
+    /// Returns `None` for an object that the API does not serve.
+    fn of(registry: &Registry, object: &Object) -> Option<Self> {
+        let resource = registry.by_group_resource(&object.key().resource)?;
+        Some(Self {
+            value: object.value(Some(&resource.gvk)),
+            resource: resource.clone(),
+        })
+    }
+}
+
+impl SavedNamespace {
+    /// Verifies a whole backup, and returns one of its namespaces.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`super::inspect_backup`], and if there is no such namespace.
+    pub fn read(file: &Path, key: &BackupKey, name: &str) -> Result<Self, Error> {
+        let (summary, _, store, mut sections) = read(file, key)?;
+        let view = store.view();
+        let registry = view.registry();
+        let namespace = view.object(&ObjectKey::new(NAMESPACES, "", name));
+        let Some(namespace) = namespace.and_then(|it| SavedObject::of(&registry, it)) else {
+            let message = format!("{} has no namespace {name}", file.display());
+            return Err(Error::new(ErrorKind::NotFound, message));
+        };
+        let index =
+            PartIndex::read(&view, &mut sections).map_err(|source| unusable(file, source))?;
+
+        let mut objects = Vec::new();
+        let mut claims = Vec::new();
+        for resource in view.resources() {
+            let stored = view.list(&resource, Some(name));
+            let saved = stored.filter_map(|object| SavedObject::of(&registry, object));
+            if resource == PERSISTENT_VOLUME_CLAIMS {
+                claims.extend(saved.map(|claim| index.claim(&view, claim)));
+            } else {
+                objects.extend(saved);
+            }
+        }
+        let mut named = BTreeSet::new();
+        for object in &objects {
+            find_images(&object.value, &mut named);
+        }
+        let mut images = index.images;
+        images.retain(|image, _| match namespace_of_image(image) {
+            Some(owner) => owner == name,
+            None => named.contains(image),
+        });
+        let values = coracle_key_value::stored_values(&view, name)
+            .map_err(|source| unusable(file, source))?;
+        Ok(Self {
+            saved_at: summary.saved_at,
+            namespace,
+            objects,
+            claims,
+            values,
+            images: images.into_values().collect(),
+            left_out: left_out(&view, Some(name)),
+        })
+    }
+}
+
+/// Collects canonical image names. It looks at any depth, because custom resources name images too.
+fn find_images(value: &Value, found: &mut BTreeSet<String>) {
+    let image = &value["image"];
+    let name = image.as_str().or(image["reference"].as_str());
+    found.extend(name.and_then(|name| canonical_image_name(name).ok()));
+    let fields = value.as_object().into_iter().flat_map(|map| map.values());
+    for child in fields.chain(value.as_array().into_iter().flatten()) {
+        find_images(child, found);
+    }
+}
+
+/// The images and volumes of a backup.
+#[derive(Default)]
+struct PartIndex {
+    /// By canonical name.
+    images: BTreeMap<String, SavedImage>,
+    /// By the name of the PersistentVolume.
+    volumes: BTreeMap<String, Contents>,
+}
+
+impl PartIndex {
+    fn read(view: &View, sections: &mut BackupSections) -> io::Result<Self> {
+        let mut index = Self::default();
+        for object in view.list(&IMAGES, None) {
+            if let Some(listed) = ClusterImage::of(object).filter(|image| !image.is_removed) {
+                let image = SavedImage {
+                    name: listed.version.name,
+                    digest: listed.version.digest,
+                    contents: Contents::not_saved(),
+                };
+                index
+                    .images
+                    .insert(ClusterImage::name_in(object.key()), image);
+            }
+        }
+        let mut number = 0;
+        while let Some(part) = parts::next(sections)? {
+            let verified = match part {
+                Part::Image { .. } => Ok(()),
+                Part::Volume { .. } => archive::summary(&mut *sections).map(drop),
+            };
+            let contents = match parts::outcome(sections)?.and(verified.map_err(PartError::Unpack))
+            {
+                Ok(()) => Contents::Part(number),
+                Err(reason) => Contents::Missing(reason.to_string()),
+            };
+            match part {
+                Part::Volume { name, .. } => {
+                    index.volumes.insert(name, contents);
+                }
+                Part::Image { name, checksum, .. } => {
+                    let canonical = canonical_image_name(&name).map_err(io::Error::other)?;
+                    let listed = index.images.remove(&canonical);
+                    let digest = listed.map_or(checksum, |image| image.digest);
+                    index.images.insert(
+                        canonical,
+                        SavedImage {
+                            name,
+                            digest,
+                            contents,
+                        },
+                    );
+                }
+            }
+            number += 1;
+        }
+        Ok(index)
+    }
+
+    fn claim(&self, view: &View, object: SavedObject) -> SavedClaim {
+        let claim = PersistentVolumeClaim(&object.value);
+        let volume = claim.volume_key().and_then(|key| view.object(&key));
+        // Anyone can name another namespace's volume in a claim, and must not get its files.
+        let volume = volume
+            .map(|volume| volume.value(None))
+            .filter(|volume| PersistentVolume(volume).is_reserved_for(claim))
+            .unwrap_or_default();
+        let typed = PersistentVolume(&volume);
+        let files = if typed.awaits_restore() && typed.converting_from().is_none() {
+            Some(Contents::Missing(
+                "it was waiting for a restore itself".into(),
+            ))
+        } else {
+            let part = self.volumes.get(typed.metadata().name()).cloned();
+            part.or_else(|| parts::has_files(&volume).then(Contents::not_saved))
+        };
+        SavedClaim {
+            object,
+            volume,
+            files,
+        }
+    }
+}
+
+/// Reads some parts of a backup, in ascending order.
+#[derive(Debug)]
+pub struct PartReader {
+    file: PathBuf,
+    sections: Arc<Mutex<BackupSections>>,
+    /// The number of parts that have been started.
+    started: usize,
+}
+
+impl PartReader {
+    pub fn open(file: &Path, key: &BackupKey) -> Result<Self, Error> {
+        let (_, _, sections) = read_backup(open(file)?, file, key)?;
+        Ok(Self {
+            file: file.to_owned(),
+            sections: Arc::new(Mutex::new(sections)),
+            started: 0,
+        })
+    }
+
+    /// Returns the bytes of a part. Finish with them before the next call.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the part comes after the last one that was returned.
+    pub fn skip_to(&mut self, number: usize) -> Result<Box<dyn Read + Send>, Error> {
+        assert!(number >= self.started, "parts are read in order");
+        while self.started <= number {
+            self.start_next()
+                .map_err(|source| unusable(&self.file, source))?;
+        }
+        Ok(Box::new(PartBytes(Arc::clone(&self.sections))))
+    }
+
+    fn start_next(&mut self) -> io::Result<()> {
+        if self.started > 0 {
+            // The index already says which parts are complete.
+            let _ = parts::outcome(&mut self.sections.lock())?;
+        }
+        parts::next(&mut self.sections.lock())?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        self.started += 1;
+        Ok(())
+    }
+}
+
+struct PartBytes(Arc<Mutex<BackupSections>>);
+
+impl Read for PartBytes {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.0.lock().read(into)
+    }
+}

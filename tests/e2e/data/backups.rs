@@ -1,0 +1,323 @@
+//! Where backups go, their key, their schedule, and the restore of one namespace.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::harness::machines::token;
+use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, program};
+use crate::tests;
+
+tests! {
+    deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes: [WasmTargets],
+    a_deleted_namespace_comes_back_with_its_secrets_keys_and_database: [],
+    one_key_opens_the_backups_of_all_members_and_a_stolen_one_opens_no_later_backup: [Members(2)],
+    a_backup_that_lacks_a_claim_fails_on_any_machine_and_restores_no_empty_claim: [WasmTargets],
+    scheduled_backups_are_pruned_and_a_lost_directory_is_reported: [],
+    no_command_creates_the_directory_of_its_output_file: [],
+    a_dash_is_standard_output: [],
+}
+
+const SHOP: &str = "
+{apiVersion: v1, kind: Namespace, metadata: {name: shop}}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: login, namespace: shop}, data: {password: b2xk}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web, namespace: shop}, spec: {selector: {app: web}, ports: [{port: 80}]}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: sqlite.default.orders, namespace: shop, annotations: {coracle.dev/database: 'true'}}
+spec: {storageClassName: replicated, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: tills.example.com}
+spec:
+  group: example.com
+  scope: Namespaced
+  names: {kind: Till, plural: tills}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]
+---
+{apiVersion: example.com/v1, kind: Till, metadata: {name: front, namespace: shop}, status: {drawer: open}}
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {name: report, namespace: shop}
+spec: {suspend: true, template: {spec: {restartPolicy: Never, containers: [{name: main, image: report}]}}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web, namespace: shop}
+spec:
+  replicas: 0
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {containers: [{name: main, image: web}], volumes: [{name: photos, hostPath: {path: /srv/photos}}]}
+";
+const NAMESPACE: &str = "/api/v1/namespaces/shop";
+
+fn run(cluster: &Cluster, line: &str) -> CommandOutput {
+    cluster.coracle(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn cluster_on_node_a() -> Cluster {
+    Cluster::with(&Options {
+        arguments: &["--name", "a"],
+        ..Options::default()
+    })
+}
+
+fn delete(cluster: &Cluster, what: &str) {
+    cluster.delete(what);
+    cluster.until_gone(what);
+}
+
+#[track_caller]
+fn check_has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
+
+fn deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes() {
+    let cluster = cluster_on_node_a();
+    let classes = ["local", "replicated"];
+    let notes = classes.map(|class| Notes::start_in(class, &cluster, class, "a"));
+    let until_served = |words: &[&str]| notes.map(|it| it.until_served(&cluster, words));
+    let add = |word: &str| notes.map(|it| it.add(&cluster, word));
+    add("monday");
+    run(&cluster, "snapshot save a.backup").ok();
+    for name in classes {
+        delete(&cluster, &format!("statefulset/{name}"));
+        delete(&cluster, &format!("pvc/{name}"));
+    }
+    run(&cluster, "image rm localhost:1/notes:1").ok();
+
+    let restore = "snapshot restore a.backup -n default";
+    check_has(&run(&cluster, restore).ok(), "1 image, 0 keys and 2 claims");
+    until_served(&["monday"]);
+
+    add("tuesday");
+    check_has(
+        &run(&cluster, restore).fails(),
+        "the files of persistentvolumeclaim/local",
+    );
+    run(&cluster, &format!("{restore} --existing keep")).ok();
+    until_served(&["monday", "tuesday"]);
+    run(&cluster, &format!("{restore} --existing replace")).ok();
+    until_served(&["monday"]);
+}
+
+fn a_deleted_namespace_comes_back_with_its_secrets_keys_and_database() {
+    let cluster = Cluster::up();
+    let secret = format!("{NAMESPACE}/secrets/login");
+    let service = format!("{NAMESPACE}/services/web");
+    let sql = |text| cluster.coracle(&["sql", "-n", "shop", "pvc/sqlite.default.orders", text]);
+    cluster.apply(SHOP);
+    let uid = cluster.field(&service, "/metadata/uid");
+    let owner = json!({"apiVersion": "v1", "kind": "Service", "name": "web", "uid": uid});
+    cluster.patch(&secret, json!({"metadata": {"ownerReferences": [owner]}}));
+    sql("CREATE TABLE orders AS SELECT 'teapot'").ok();
+    run(&cluster, "kv set -n shop deployment.web:carts a/b tea").ok();
+    let saved = run(&cluster, "snapshot save a.backup").ok();
+    check_has(
+        &saved,
+        r#"It leaves out the bind mount "/srv/photos" of shop/web."#,
+    );
+    cluster.delete(NAMESPACE);
+
+    let restore = "snapshot restore a.backup -n shop";
+    let cart = || run(&cluster, "kv get -n shop deployment.web:carts a/b").ok();
+    run(&cluster, restore).ok();
+    check_has(&sql("SELECT * FROM orders").ok(), "teapot");
+    let till = "/apis/example.com/v1/namespaces/shop/tills/front";
+    assert_eq!(cluster.field(till, "/status/drawer"), "open");
+    assert_eq!(cart(), "tea");
+    assert_eq!(cluster.field(&secret, "/data/password"), "b2xk");
+    assert_eq!(
+        cluster.field(&secret, "/metadata/ownerReferences/0/uid"),
+        cluster.field(&service, "/metadata/uid")
+    );
+
+    // The manifest still manages its fields, and only real changes count as conflicts.
+    cluster.apply(&SHOP.replace("b2xk", "bmV3"));
+    run(&cluster, "kv set -n shop deployment.web:carts a/b coffee").ok();
+    let refused = run(&cluster, restore).fails();
+    let conflicts: Vec<_> = refused
+        .lines()
+        .skip(1)
+        .map(str::trim)
+        .take_while(|line| !line.starts_with("Pass"))
+        .collect();
+    assert_eq!(
+        conflicts,
+        [
+            "the files of persistentvolumeclaim/sqlite.default.orders",
+            "secret/login",
+            "keys in bucket deployment.web:carts of serviceaccount/default",
+        ]
+    );
+    run(&cluster, &format!("{restore} --existing keep")).ok();
+    assert_eq!(cart(), "coffee");
+    assert_eq!(cluster.field(&secret, "/data/password"), "bmV3");
+    run(&cluster, &format!("{restore} --existing replace")).ok();
+    assert_eq!(cart(), "tea");
+    assert_eq!(cluster.field(&secret, "/data/password"), "b2xk");
+}
+
+fn one_key_opens_the_backups_of_all_members_and_a_stolen_one_opens_no_later_backup() {
+    let a = cluster_on_node_a();
+    let b = a.joined(&token(&a), &["--name", "b"]);
+    let save = |member: &Cluster, name: &str| {
+        let saved = run(member, &format!("snapshot save {}", a.path(name).display())).ok();
+        let mut words = saved
+            .split_whitespace()
+            .skip_while(|it| *it != "--key-file");
+        words.nth(1).expect(&saved).to_owned()
+    };
+    let open =
+        |name: &str, key: &str| run(&a, &format!("snapshot inspect {name} --key-file {key}"));
+    let first_key = save(&a, "of-a");
+    save(&b, "of-b");
+    open("of-b", &first_key).ok();
+
+    run(&a, "keys replace --yes").ok();
+    let second_key = save(&a, "later");
+    check_has(&open("later", &first_key).fails(), "does not decrypt");
+    for name in ["of-a", "of-b", "later"] {
+        open(name, &second_key).ok();
+    }
+}
+
+fn a_backup_that_lacks_a_claim_fails_on_any_machine_and_restores_no_empty_claim() {
+    let cluster = cluster_on_node_a();
+    Notes::start(&cluster, "notes", "a");
+    delete(&cluster, "statefulset/notes");
+    cluster.until_gone("pod/notes-0");
+    let directory = cluster.field("pv", "/metadata/annotations/coracle.dev~1directory");
+    fs::remove_dir_all(directory).unwrap();
+    let elsewhere = Cluster::not_started();
+    elsewhere.write("remote", &run(&cluster, "kubeconfig --print").ok());
+    // Another machine cannot read the member's keys.
+    let keys = cluster.path(".config/coracle/keys");
+    let hide_keys = |name| fs::rename(&keys, cluster.path(name)).unwrap();
+
+    hide_keys("data-key");
+    let failed = run(&elsewhere, "snapshot save a.backup --kubeconfig remote").fails();
+    check_has(&failed, "claim default/notes");
+    hide_keys("backup-key");
+    check_has(
+        &run(&elsewhere, "snapshot inspect a.backup").ok(),
+        "It lacks the claim",
+    );
+
+    delete(&cluster, "pvc/notes");
+    let restore = "snapshot restore a.backup -n default --kubeconfig remote";
+    check_has(&run(&elsewhere, restore).fails(), "restored only in part");
+    assert_eq!(
+        cluster.field(
+            "pvc/notes",
+            "/metadata/annotations/coracle.dev~1restore-pending"
+        ),
+        "true"
+    );
+}
+
+fn scheduled_backups_are_pruned_and_a_lost_directory_is_reported() {
+    let mut cluster = Cluster::not_started();
+    check_has(
+        &run(&cluster, "up --backup-dir s3://b").fails(),
+        "there is no directory",
+    );
+    let directory = cluster.path("backups");
+    fs::create_dir(&directory).unwrap();
+    cluster.write("backups/mine.backup", "");
+    let address = format!("{}:0", cluster.ip());
+    let option = format!("--backup-dir={}", directory.display());
+    cluster.start(&[
+        "--listen",
+        &address,
+        "--name=a",
+        &option,
+        "--backup-every=1s",
+        "--backup-keep=2",
+    ]);
+    let mut first = None;
+    eventually("two newer backups have replaced the first", || {
+        let names: Vec<String> = fs::read_dir(&directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .filter(|name| name.ends_with("Z.backup"))
+            .collect();
+        first = first.take().or(names.iter().min().cloned());
+        let is_pruned = names.len() == 2 && names.iter().min() != first.as_ref();
+        if is_pruned { Ok(()) } else { Err(names) }
+    });
+    assert!(directory.join("mine.backup").exists());
+
+    cluster.signal("TERM");
+    fs::rename(&directory, cluster.path("unplugged")).unwrap();
+    let files = fs::read_dir(cluster.path("unplugged")).unwrap();
+    let oldest = files.map(|entry| entry.unwrap().path()).min().unwrap();
+    run(&cluster, &format!("snapshot inspect {}", oldest.display())).ok();
+    cluster.start(&["--listen", &address]);
+    let until_status = |cluster: &Cluster, holds: fn(&str) -> bool| {
+        eventually("the status has changed", || {
+            let status = run(cluster, "status").ok();
+            if holds(&status) {
+                Ok(status)
+            } else {
+                Err(status)
+            }
+        })
+    };
+    let status = until_status(&cluster, |it| it.contains("the last backup failed"));
+    check_has(&status, "last complete one");
+    assert!(!directory.exists());
+
+    cluster.signal("TERM");
+    cluster.start(&["--listen", &address, "--reset", "backup-dir"]);
+    until_status(&cluster, |it| !it.contains("Backups"));
+}
+
+fn no_command_creates_the_directory_of_its_output_file() {
+    let cluster = Cluster::up();
+    cluster.create_pod("web", "coracle.dev/examples/web:v1", json!({}));
+    for command in [
+        "snapshot save",
+        "user add joe --output",
+        "sql pvc/db --export",
+        "volume export data --output",
+        "profile web",
+        "core-dump web",
+        "simulate -f app.yaml --report",
+    ] {
+        for file in ["s3://b/x", "user@nas:/x", "user@nas:x", "absent/x"] {
+            let ran = run(&cluster, &format!("{command} {file}"));
+            assert_ne!(ran.code, Some(0), "{ran:?}");
+            check_has(&ran.stderr, &format!("cannot write {file}: "));
+            assert!(!cluster.path(file.split('/').next().unwrap()).exists());
+        }
+    }
+}
+
+fn a_dash_is_standard_output() {
+    let cluster = Cluster::up();
+    let save = |stdout: std::process::Stdio| {
+        let mut command = program(cluster.directory());
+        command.args(["snapshot", "save", "-", "--data-dir", "data"]);
+        command.current_dir(cluster.directory()).stdout(stdout);
+        command.output().unwrap().status
+    };
+    assert!(save(fs::File::create(cluster.path("piped")).unwrap().into()).success());
+    run(&cluster, "snapshot inspect piped").ok();
+    let (_, closed) = std::io::pipe().unwrap();
+    assert!(!save(closed.into()).success());
+
+    cluster.write(
+        "joe",
+        &run(&cluster, "user add joe --namespace shop --output -").ok(),
+    );
+    run(&cluster, "list --kubeconfig joe").ok();
+    assert!(!cluster.path("-").exists());
+}
