@@ -33,6 +33,7 @@ mod index;
 mod journal;
 mod log;
 mod pages;
+mod reserve;
 mod salvage;
 mod space;
 
@@ -41,7 +42,9 @@ use entry::StoredEntry;
 use index::SavedIndex;
 use journal::{Head, Journal};
 pub use log::CopyLog;
+pub use pages::Slack;
 use pages::{CONTENTS, Pages};
+pub use reserve::{LentReserve, Reserve};
 pub use salvage::{Losses, Salvage};
 
 /// The format version of the index, the checkpoints' files and the entries in the log.
@@ -255,6 +258,11 @@ impl CopyStore {
     /// damaged block. The copy must then be closed and opened again.
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// Decides what later calls of [`Storage::retain`] do with small gaps in the file of pages.
+    pub fn set_slack(&self, slack: Slack) {
+        self.blocks.set_slack(slack);
     }
 
     fn write_checkpoint(

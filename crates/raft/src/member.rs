@@ -86,6 +86,8 @@ pub struct Member {
     votes: Vec<Message>,
     leading: bool,
     leader: u64,
+    /// The size limit of the entries that [`Config::tail`] keeps.
+    tail_bytes: usize,
     out: Vec<Output>,
 }
 
@@ -149,6 +151,7 @@ impl Member {
             proposals: BTreeMap::new(),
             reads,
             votes: Vec::new(),
+            tail_bytes: io::TAIL_BYTES_MAX,
             leading: false,
             leader: 0,
             out: Vec::new(),
@@ -203,6 +206,11 @@ impl Member {
     /// The payload bytes of the entries in memory.
     pub fn log_bytes(&self) -> usize {
         self.node.store().bytes()
+    }
+
+    /// Makes later snapshots keep at most this many bytes of the entries before them.
+    pub fn limit_tail(&mut self, bytes: usize) {
+        self.tail_bytes = bytes.min(io::TAIL_BYTES_MAX);
     }
 
     /// Returns when the next [`Input::Tick`] is due. The leader of a single-member group needs no
@@ -484,7 +492,7 @@ impl Member {
             membership: self.memberships[0].1.clone(),
         };
         let log = self.node.mut_store();
-        let keep_from = log.before_tail(mark.index, self.config.tail, io::TAIL_BYTES_MAX);
+        let keep_from = log.before_tail(mark.index, self.config.tail, self.tail_bytes);
         log.set_snapshot(pointer.clone());
         log.compact(keep_from);
         self.hand_over(WalBatch {

@@ -230,6 +230,11 @@ impl Budget {
         self.0.lock().held_by(owner.name())
     }
 
+    /// Returns what all owners hold.
+    pub fn used(&self) -> u64 {
+        self.0.lock().used
+    }
+
     fn guard(&self, owner: &Owner, amount: u64) -> Guard {
         Guard {
             budget: self.clone(),
@@ -285,6 +290,12 @@ impl Guard {
         self.budget.0.lock().try_add(self.owner.name(), amount)?;
         self.amount += amount;
         Ok(())
+    }
+
+    /// Counts more that is in use already, even if it exceeds the limit.
+    pub fn overdraw(&mut self, amount: u64) {
+        self.budget.0.lock().add(self.owner.name(), amount);
+        self.amount += amount;
     }
 
     /// Releases whatever exceeds `amount`.

@@ -17,7 +17,7 @@ use coracle_member_handle::clock::Clock;
 use coracle_member_handle::reconciler::Reconciler;
 use coracle_peers::Peers;
 use coracle_raft::MemberId;
-use coracle_runtime::budget::{Exhausted, Guard, Owner, SpareMemory};
+use coracle_runtime::budget::{Budgets, Exhausted, Guard, Owner};
 use coracle_volume::copy::{Input, Limits, Output};
 use coracle_volume::{FileSystem, Mount, OpenError, Volumes};
 use futures_util::stream;
@@ -54,7 +54,7 @@ pub struct HostOptions {
     /// The directory of the copies. It is created with the first one.
     pub directory: PathBuf,
     pub peers: Arc<Peers>,
-    pub spare_memory: SpareMemory,
+    pub budgets: Budgets,
     /// The system's clock. Virtual time has a [`VirtualHost`](crate::VirtualHost) instead.
     pub clock: Clock,
     pub limits: Limits,
@@ -67,12 +67,14 @@ pub struct VolumeHost {
     pub(crate) node: String,
     member: MemberId,
     peers: Arc<Peers>,
-    spare_memory: SpareMemory,
+    budgets: Budgets,
     clock: Clock,
     limits: Limits,
     take_descriptors: TakeDescriptors,
     files: CopyFiles,
     threads: Mutex<Weak<Threads>>,
+    /// Held while a copy is opened. That reads its whole log, whatever the budget has left.
+    opening: Mutex<()>,
     /// The open copies, by the name of their volume.
     copies: Mutex<BTreeMap<String, Arc<RunningCopy>>>,
     /// Signals that a copy has seen a placement.
@@ -94,12 +96,13 @@ impl VolumeHost {
             node: options.node,
             member: options.member,
             peers: options.peers,
-            spare_memory: options.spare_memory,
+            budgets: options.budgets,
             clock: options.clock,
             limits: options.limits,
             take_descriptors: options.take_descriptors,
             files: CopyFiles::new(options.directory),
             threads: Mutex::default(),
+            opening: Mutex::default(),
             copies: Mutex::default(),
             followed: Condvar::new(),
             failures: Mutex::default(),

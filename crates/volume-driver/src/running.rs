@@ -4,6 +4,7 @@
 //! machine, so a commit passes only through its caller, the links' thread and a disk thread.
 //! Nothing waits for the disk or the network while it holds the lock.
 
+mod account;
 mod disk;
 mod queued;
 
@@ -23,7 +24,7 @@ use coracle_engine::member_controller::PlacedVolume;
 use coracle_member_handle::clock::Clock;
 use coracle_raft::MemberId;
 use coracle_raft::link::{Parts, Traffic};
-use coracle_runtime::budget::{Guard, Loan};
+use coracle_runtime::budget::{Budgets, Guard, Loan, Owner};
 use coracle_volume::copy::{
     Input, Limits, Message, Output, Saved, SessionId, StartError, SubmitError, VolumeCopy, WaitId,
 };
@@ -32,6 +33,7 @@ use coracle_volume::{FileError, Mount, Operation, Tree};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, mpsc};
 
+use self::account::Account;
 use self::disk::DiskWork;
 use crate::backend::Session;
 use crate::files::CopyName;
@@ -40,6 +42,8 @@ use crate::threads::Threads;
 
 /// How long after a link has dropped a message the machine is told that the link works again.
 const CONGESTION_DELAY: Duration = Duration::from_secs(1);
+/// How often a copy looks at its allowance while that matters, if nothing else steps it.
+const ALLOWANCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a copy gets from its host.
 #[derive(Debug)]
@@ -49,6 +53,8 @@ pub(crate) struct Surroundings {
     pub(crate) node: String,
     pub(crate) clock: Clock,
     pub(crate) threads: Arc<Threads>,
+    pub(crate) budgets: Budgets,
+    pub(crate) owner: Owner,
     /// The memory of the messages that wait for a link.
     pub(crate) queued: Arc<Loan>,
     /// Asks the host's controller to look at a volume. It merges repeated keys.
@@ -94,6 +100,14 @@ struct State {
     /// The state in the report that the API has.
     published: Option<CopyState>,
     disk: DiskWork,
+    account: Account,
+}
+
+impl State {
+    fn charge(&mut self) {
+        let bytes = self.machine.as_ref().map_or(0, VolumeCopy::memory_bytes);
+        self.account.charge(bytes);
+    }
 }
 
 /// A request that the machine has taken.
@@ -119,6 +133,8 @@ impl RunningCopy {
         let identity = name.identity;
         let now = host.clock.now();
         let machine = VolumeCopy::new(now, identity, placement.clone(), saved, host.limits, rng)?;
+        let mut account = Account::new(&host.budgets, &host.owner);
+        account.charge(machine.memory_bytes());
         let state = State {
             machine: Some(machine),
             has_failed: false,
@@ -133,6 +149,7 @@ impl RunningCopy {
             report: Report::new(identity, CopyState::CatchingUp),
             published: None,
             disk: DiskWork::new(opened.log),
+            account,
         };
         let copy = Arc::new(Self {
             name,
@@ -268,13 +285,17 @@ impl RunningCopy {
         operation: Operation,
     ) -> Result<Tree, SubmitError> {
         let capacity = self.capacity.load(Ordering::Relaxed);
-        let mut state = self.state.lock();
+        let reserve = &self.host.threads.reserve;
+        reserve.refresh();
+        let state = &mut *self.state.lock();
         let machine = state.machine.as_mut().ok_or(FileError::Fenced)?;
+        machine.allow(state.account.allowance(reserve));
         let now = self.host.clock.now();
         let submitted = caught(|| machine.submit(now, session, operation, capacity).cloned());
-        self.arm(&mut state);
+        state.charge();
+        self.arm(state);
         submitted.unwrap_or_else(|panic| {
-            self.fail(&mut state, &panic);
+            self.fail(state, &panic);
             Err(FileError::Fenced.into())
         })
     }
@@ -361,6 +382,7 @@ impl RunningCopy {
         if state.machine.take().is_none() {
             return;
         }
+        state.charge();
         state.waiters.clear();
         state.disk.drop_tasks();
         for member in state.members.values() {
@@ -395,6 +417,7 @@ impl RunningCopy {
             return;
         };
         let now = self.host.clock.now();
+        machine.allow(state.account.allowance(&self.host.threads.reserve));
         match caught(|| machine.step(now, input)) {
             Ok(outputs) => {
                 for output in outputs {
@@ -403,6 +426,7 @@ impl RunningCopy {
             }
             Err(panic) => self.fail(state, &panic),
         }
+        state.charge();
         self.start_disk_work(state);
         self.arm(state);
     }
@@ -468,7 +492,10 @@ impl RunningCopy {
     /// and costs less than waking the timer's thread after every step.
     fn arm(&self, state: &mut State) {
         let wakeup = state.machine.as_ref().and_then(VolumeCopy::next_wakeup);
-        if let Some(wakeup) = wakeup
+        // Nothing announces that other copies need memory, or that the disk has space again.
+        let must_look = state.account.is_above_minimum() || !state.waiters.is_empty();
+        let look = must_look.then(|| self.host.clock.now().mono + ALLOWANCE_INTERVAL);
+        if let Some(wakeup) = wakeup.into_iter().chain(look).min()
             && state.timer.is_none_or(|timer| wakeup < timer)
         {
             state.timer = Some(wakeup);
@@ -490,6 +517,10 @@ impl RunningCopy {
     fn tick(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.timer = None;
+        if !state.waiters.is_empty() && state.account.is_disk_short(&self.host.threads.reserve) {
+            let threads = Arc::clone(&self.host.threads);
+            tokio::task::spawn_blocking(move || threads.reserve.refresh());
+        }
         self.step_locked(&mut state, Input::Tick);
     }
 }

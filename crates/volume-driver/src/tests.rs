@@ -1,6 +1,7 @@
 //! Tests of three hosts over temporary directories. The harness takes the place of the API and of
 //! the controller.
 
+mod budget;
 mod salvage;
 mod support;
 

@@ -1,4 +1,5 @@
-//! The threads and the links that all copies of a node share. They exist only while it has a copy.
+//! The threads, the links and the reserve of disk space that all copies of a node share. They exist
+//! only while it has a copy.
 //!
 //! One thread serves the links and the timers. It is not one of the API server's, so a busy volume
 //! does not slow the API. Work on disk runs on a pool whose idle threads exit.
@@ -8,6 +9,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use coracle_disk::volume::Reserve;
 use coracle_peers::Peers;
 use coracle_peers::volume_links::{LinkHandler, VolumeLinks};
 use coracle_raft::MemberId;
@@ -26,6 +28,7 @@ const TASK_THREADS_MAX: usize = 4;
 pub(crate) struct Threads {
     pub(crate) runtime: Handle,
     pub(crate) links: Arc<VolumeLinks>,
+    pub(crate) reserve: Reserve,
     /// The permits to run a task.
     pub(crate) tasks: Semaphore,
     /// The running copies, by the UID of their volume.
@@ -38,7 +41,11 @@ pub(crate) struct Threads {
 
 impl Threads {
     /// Starts the threads. Call it outside async code.
-    pub(crate) fn start(member: MemberId, peers: Arc<Peers>) -> io::Result<Arc<Self>> {
+    pub(crate) fn start(
+        member: MemberId,
+        peers: Arc<Peers>,
+        reserve: Reserve,
+    ) -> io::Result<Arc<Self>> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(DISK_THREADS_MAX)
@@ -54,6 +61,7 @@ impl Threads {
             Self {
                 links: VolumeLinks::open(member, peers, handle.clone(), handler),
                 runtime: handle,
+                reserve,
                 tasks: Semaphore::new(TASK_THREADS_MAX),
                 copies: RwLock::default(),
                 relinking: Mutex::default(),

@@ -4,13 +4,16 @@
 //! [`VolumeCopy::step`] and does the IO that the [`Output`]s ask for. The outputs of one step must
 //! be queued before the next step runs. `docs/design/volumes.md` explains the protocol.
 
+mod allowance;
 mod blockage;
+mod buffers;
 mod checkpoints;
 mod io;
 mod limits;
 mod links;
 mod membership;
 mod message;
+mod reclaim;
 mod repair;
 mod replay;
 mod rollback;
@@ -31,10 +34,12 @@ use coracle_raft::{
 };
 
 use self::blockage::Blockage;
+use self::buffers::Buffers;
 use self::checkpoints::Checkpoints;
 use self::links::Links;
 use self::membership::Reconfiguration;
 use self::message::Body;
+use self::reclaim::Reclaim;
 use self::repair::Repair;
 use self::state::State;
 use self::task::{Outcome, Snapshot, Work};
@@ -44,6 +49,7 @@ use self::writer::Writer;
 use crate::placement::{CopyId, CopyState, Identity, Placement, Report};
 use crate::{FileError, Tree};
 
+pub use allowance::Allowance;
 pub use io::{
     EntryError, Input, Lag, Output, Progress, Saved, SessionId, StartError, SubmitError, WaitId,
 };
@@ -69,6 +75,9 @@ pub struct VolumeCopy {
     incarnation: u64,
     placement: Placement,
     limits: Limits,
+    allowance: Allowance,
+    /// Until when the copy counts as stalled, because a change has waited long for disk space.
+    starved_until: Option<Instant>,
     stage: Stage,
     /// The time of the current step.
     now: Now,
@@ -86,11 +95,13 @@ pub struct VolumeCopy {
     is_log_full: bool,
     last_proposal: ProposalId,
     writer: Writer,
+    buffers: Buffers,
     waits: BTreeMap<WaitId, Wait>,
     blockage: Blockage,
     links: Links,
     reconfiguration: Reconfiguration,
     checkpoints: Checkpoints,
+    reclaim: Reclaim,
     transfers: Transfers,
     repair: Repair,
     is_stopping: bool,
@@ -195,6 +206,8 @@ impl VolumeCopy {
             incarnation,
             placement,
             limits,
+            allowance: Allowance::default(),
+            starved_until: None,
             stage,
             now,
             member: Member::new(now, config, restored, rng.fork()),
@@ -206,11 +219,13 @@ impl VolumeCopy {
             is_log_full: false,
             last_proposal: ProposalId(0),
             writer: Writer::default(),
+            buffers: Buffers::default(),
             waits: BTreeMap::new(),
             blockage: Blockage::default(),
             links: Links::default(),
             reconfiguration: Reconfiguration::default(),
             checkpoints: Checkpoints::new(now, stable),
+            reclaim: Reclaim::default(),
             transfers: Transfers::default(),
             repair: Repair::new(now, &limits, &mut rng),
             is_stopping: false,
@@ -274,7 +289,9 @@ impl VolumeCopy {
             self.drive_transfers();
             self.drive_links();
             self.drive_repair();
+            self.drive_reclaim();
         }
+        self.drive_allowance();
         self.drive_checkpoints();
         self.finish_waits();
         self.watch_blockage();
@@ -296,6 +313,7 @@ impl VolumeCopy {
             self.waits_wakeup(),
             self.blockage_wakeup(),
             self.checkpoints_wakeup(),
+            self.allowance_wakeup(),
         ];
         let running = (self.stage == Stage::Running).then(|| {
             [
@@ -306,6 +324,7 @@ impl VolumeCopy {
                 self.transfers_wakeup(),
                 self.links_wakeup(),
                 self.repair_wakeup(),
+                self.reclaim.wakeup(),
             ]
         });
         let times = always.into_iter().chain(running.into_iter().flatten());
@@ -387,7 +406,8 @@ impl VolumeCopy {
             return Some(FileError::DiskHangs);
         }
         // The driver closes a copy whose write fails for any other reason than a lack of space.
-        (is_log_stuck || self.checkpoints.has_failed_recently(self.now)).then_some(FileError::Full)
+        let has_failed = is_log_stuck || self.checkpoints.has_failed_recently(self.now);
+        (has_failed || self.starved_until.is_some()).then_some(FileError::Full)
     }
 
     fn is_due(&self, time: Option<Instant>) -> bool {
@@ -437,7 +457,7 @@ impl VolumeCopy {
         }
         match body {
             // The leader sends the entries again, and the others form the majority until then.
-            Body::Raft(message) if message.entry_bytes() > 0 && self.is_overloaded() => {}
+            Body::Raft(message) if message.entry_bytes() > 0 && !self.takes_entries() => {}
             Body::Raft(message) => {
                 self.links.end_silence();
                 self.receive_raft(from, *message);
@@ -458,10 +478,17 @@ impl VolumeCopy {
         }
     }
 
+    fn takes_entries(&self) -> bool {
+        self.allows_entries() && !self.is_overloaded()
+    }
+
+    fn persisting_bytes(&self) -> usize {
+        self.persisting.iter().map(|(_, bytes)| bytes).sum()
+    }
+
     /// Whether more entries would make this copy's memory grow without limit.
     fn is_overloaded(&self) -> bool {
-        let persisting: usize = self.persisting.iter().map(|(_, bytes)| bytes).sum();
-        persisting >= self.limits.pending_bytes
+        self.persisting_bytes() >= self.limits.pending_bytes
             || self.checkpoints.backlog() >= 3 * self.limits.checkpoint_bytes
     }
 
@@ -601,6 +628,7 @@ impl VolumeCopy {
     }
 
     fn apply(&mut self, mark: SnapshotMark, proposal: Option<ProposalId>, data: Bytes) {
+        self.note_usage();
         self.apply_to_state(mark.index, &data);
         if self.stage == Stage::Halted {
             return;

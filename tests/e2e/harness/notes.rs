@@ -90,7 +90,7 @@ impl Notes {
         });
     }
 
-    fn url(self, path: &str) -> String {
+    pub(crate) fn url(self, path: &str) -> String {
         format!(
             "/api/v1/namespaces/default/pods/{}-0:8080/proxy/{path}",
             self.0

@@ -8,10 +8,12 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, eventually, finish, machines, program};
+use crate::harness::{Cluster, Notes, Options, eventually, finish, machines, program};
 use crate::tests;
 
 tests! {
+    a_program_that_has_filled_the_disk_deletes_a_file_of_its_claim_and_writes_again: [Namespaces, WasmTargets],
+    a_deleted_file_of_a_claim_frees_the_disk_while_the_program_keeps_writing: [WasmTargets],
     a_member_runs_starts_and_accepts_deletions_on_a_full_disk: [Namespaces],
     a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members: [Namespaces, Members(3)],
     why_advises_freeing_space_for_a_database_on_a_full_disk: [Namespaces],
@@ -315,4 +317,57 @@ fn why_advises_freeing_space_for_a_database_on_a_full_disk() {
     });
     assert!(advice.contains("Free what its copies"), "{advice}");
     assert!(!advice.contains("revive"), "{advice}");
+}
+
+fn node_a() -> Cluster {
+    Cluster::with(&Options {
+        arguments: &["--name", "a"],
+        ..Options::default()
+    })
+}
+
+fn a_program_that_has_filled_the_disk_deletes_a_file_of_its_claim_and_writes_again() {
+    let mut cluster = node_a();
+    let copies = cluster.data_dir().join("replicated");
+    fs::create_dir_all(&copies).expect("a directory is created");
+    let disk = SmallDisk::over(&copies);
+    let notes = Notes::start_in("replicated", &cluster, "notes", "a");
+    notes.add(&cluster, "monday");
+    assert_ne!(cluster.read(&notes.url("store/40")).code, 200);
+    // Another program takes the last bytes.
+    disk.fill();
+
+    cluster.read(&notes.url("delete")).ok();
+    cluster.read(&notes.url("store/16")).ok();
+    notes.add(&cluster, "tuesday");
+
+    cluster.kill();
+    cluster.start(&["--name", "a"]);
+    notes.until_served(&cluster, &["monday", "tuesday"]);
+}
+
+fn a_deleted_file_of_a_claim_frees_the_disk_while_the_program_keeps_writing() {
+    let cluster = node_a();
+    let notes = Notes::start_in("replicated", &cluster, "notes", "a");
+    cluster.read(&notes.url("store/40")).ok();
+    let mut copies = fs::read_dir(cluster.data_dir().join("replicated")).expect("it exists");
+    let copy = copies.next().expect("there is a copy").expect("it is read");
+    let stored = || {
+        fs::metadata(copy.path().join("blocks"))
+            .expect("it exists")
+            .len()
+    };
+    assert!(stored() > 32 << 20);
+
+    cluster.read(&notes.url("delete")).ok();
+    eventually("the file of blocks has shrunk", || {
+        notes.add(&cluster, "busy");
+        if stored() < 1 << 20 {
+            Ok(())
+        } else {
+            Err(stored())
+        }
+    });
+    let status = cluster.coracle(&["status"]).ok();
+    assert!(status.contains("volume logs"), "{status}");
 }

@@ -1,5 +1,6 @@
 //! A server with state in a volume. `GET /add/WORD` appends a word to `/data/notes` and syncs it,
 //! and the response is the whole file. `GET /fill` responds with how many MiB fit in another file.
+//! `GET /store/N` writes N MiB of distinct blocks to that file, and `GET /delete` removes it. Both sync.
 //!
 //! It needs only the standard library, so `rustc` builds it alone.
 
@@ -35,6 +36,13 @@ fn answer(mut client: &TcpStream) -> io::Result<()> {
         file.write_all(format!("{word}\n").as_bytes())?;
         file.sync_all()?;
     }
+    if let Some(mebibytes) = path.strip_prefix("/store/") {
+        store(mebibytes.parse().map_err(io::Error::other)?)?;
+    }
+    if path == "/delete" {
+        fs::remove_file(FILLER)?;
+        file.sync_all()?;
+    }
     let notes = if path == "/fill" {
         fill()?.to_string()
     } else {
@@ -45,6 +53,14 @@ fn answer(mut client: &TcpStream) -> io::Result<()> {
         "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{notes}",
         notes.len()
     )
+}
+
+fn store(mebibytes: u64) -> io::Result<()> {
+    let mut file = fs::File::create(FILLER)?;
+    for number in 0..mebibytes * 16 {
+        file.write_all(&number.to_le_bytes().repeat(8 << 10))?;
+    }
+    file.sync_all()
 }
 
 fn fill() -> io::Result<usize> {

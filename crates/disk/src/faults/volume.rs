@@ -15,7 +15,7 @@ use coracle_volume::{
 };
 
 use super::{Fault, FaultyDisk, ID, seeds};
-use crate::volume::{CopyLog, CopyStore, StoreError, create_on, open_on, remove_on};
+use crate::volume::{CopyLog, CopyStore, Slack, StoreError, create_on, open_on, remove_on};
 use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind};
 
@@ -366,6 +366,21 @@ fn the_file_shrinks_when_its_first_blocks_are_freed() {
     copy.fill(20..21);
     assert_eq!(disk.bytes(&file("blocks")).len(), BLOCK_BYTES);
     assert!(copy.contents().unwrap() == vec![20; BLOCK_BYTES]);
+}
+
+#[test]
+fn a_small_gap_is_closed_only_for_a_nearly_full_disk() {
+    let disk = FaultyDisk::new(0);
+    let mut copy = Running::create(&disk);
+    copy.fill(1..9);
+    copy.fill(20..21);
+    let contents = copy.contents().unwrap();
+    assert_eq!(disk.bytes(&file("blocks")).len(), 9 * BLOCK_BYTES);
+    copy.store.set_slack(Slack::GiveBack);
+    copy.collect();
+    assert_eq!(disk.bytes(&file("blocks")).len(), 8 * BLOCK_BYTES);
+    disk.cut_power();
+    assert!(Running::open(&disk).unwrap().contents().unwrap() == contents);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::StoreError;
 use super::index::{Index, SavedIndex};
-use super::pages::{Integrity, Page, Pages};
+use super::pages::{Integrity, Page, Pages, Slack};
 use crate::DataDirectory;
 
 #[derive(Debug)]
@@ -32,6 +32,7 @@ struct Writer {
     /// The blocks that the last call of [`Blocks::retain`] has kept, and those that came since.
     needed: NeededBlocks,
     added: Vec<Block>,
+    slack: Slack,
 }
 
 impl Blocks {
@@ -109,6 +110,10 @@ impl Blocks {
 
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         self.save(&mut self.writer.lock())
+    }
+
+    pub(super) fn set_slack(&self, slack: Slack) {
+        self.writer.lock().slack = slack;
     }
 
     /// Frees the blocks that none of the trees has, and shrinks the file.
@@ -227,7 +232,7 @@ impl Blocks {
     /// Moves the last pages into gaps, if much of the file is free. The index must be saved, so that
     /// no slot is freed and gets other contents during the call.
     fn compact(&self, writer: &mut Writer) -> Result<(), StoreError> {
-        let Some(end) = self.pages.compacted_end() else {
+        let Some(end) = self.pages.compacted_end(writer.slack) else {
             return Ok(());
         };
         let must_move = |page: &Page| page.slot().is_some_and(|slot| slot >= end);

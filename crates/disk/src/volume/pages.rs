@@ -37,6 +37,16 @@ const SLACK_BYTES: usize = 64 << 10;
 /// Beyond the slack, pages are moved once more than one part in this many of the file is free.
 const FREE_PARTS: u32 = 4;
 
+/// What happens to a moderate amount of free space inside the file of pages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Slack {
+    /// It stays for the copy's next writes.
+    #[default]
+    Keep,
+    /// Pages are moved so that the file shrinks, because the disk is nearly full.
+    GiveBack,
+}
+
 /// Where a page is. Only the last page of a block may be shorter than [`PAGE_BYTES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Page {
@@ -221,9 +231,12 @@ impl Pages {
     }
 
     /// If much of the file is free, returns the slot at which it would end without gaps.
-    pub(super) fn compacted_end(&self) -> Option<u32> {
+    pub(super) fn compacted_end(&self, slack: Slack) -> Option<u32> {
         let space = self.space.lock();
-        let tolerated = (space.end() / FREE_PARTS).max((SLACK_BYTES / PAGE_BYTES) as u32);
+        let tolerated = match slack {
+            Slack::Keep => (space.end() / FREE_PARTS).max((SLACK_BYTES / PAGE_BYTES) as u32),
+            Slack::GiveBack => 0,
+        };
         (space.free_slots() > tolerated).then(|| space.end() - space.free_slots())
     }
 

@@ -280,7 +280,7 @@ fn start_volumes(
         node: config.name.clone(),
         member: member.id,
         directory,
-        spare_memory: process.nodes.budgets.spare_memory(),
+        budgets: process.nodes.budgets.clone(),
         peers: Arc::clone(&process.peers),
         clock: process.clock.clone(),
         limits: Limits::default(),

@@ -61,7 +61,7 @@ impl SpareMemory {
 
     /// Returns the bytes of all loans.
     pub fn lent(&self) -> u64 {
-        self.budget.0.lock().used
+        self.budget.used()
     }
 
     /// Returns an empty loan.
@@ -151,9 +151,7 @@ impl Loan {
         let Borrowed { used, guard } = &mut *borrowed;
         let missing = (*used + bytes).saturating_sub(guard.amount);
         if missing > 0 {
-            let amount = missing + slack(*used);
-            guard.budget.0.lock().add(guard.owner.name(), amount);
-            guard.amount += amount;
+            guard.overdraw(missing + slack(*used));
         }
         *used += bytes;
     }

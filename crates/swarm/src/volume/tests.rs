@@ -63,6 +63,7 @@ fn a_hundred_seeds_keep_every_promise_and_reach_the_rare_paths() {
         "copies that gave up",
         "damaged blocks",
         "departures",
+        "exceeded allowances",
         "failed calls",
         "fenced sessions",
         "installed snapshots",
@@ -71,6 +72,7 @@ fn a_hundred_seeds_keep_every_promise_and_reach_the_rare_paths() {
         "points in time",
         "revivals",
         "runs on slow links",
+        "short disks",
     ] {
         assert!(totals.of(name) > 0, "no {name} in {totals}");
     }

@@ -7,6 +7,7 @@ mod driver;
 mod faults;
 mod network;
 mod rest;
+mod scarcity;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,6 +72,8 @@ struct Plan {
     disk_millis: u64,
     client_millis: u64,
     is_database: bool,
+    /// Whether the copies compete with others for memory, and learn that a disk is nearly full.
+    is_scarce: bool,
     mutation: Option<Mutation>,
 }
 
@@ -96,10 +99,12 @@ impl World {
     pub(crate) fn new(seed: u64, mutation: Option<Mutation>) -> Self {
         let mut rng = Rng::seeded(seed);
         let mut choose = |values: &[u64]| values[rng.below(values.len() as u64) as usize];
+        let is_scarce = matches!(seed % 10, 1 | 2 | 6 | 8);
         let limits = Limits {
             batch_bytes: choose(&[300, 1000]) as usize,
             pending_bytes: choose(&[2000, 8000]) as usize,
             checkpoint_bytes: choose(&[1500, 5000, 30_000]) as usize,
+            reclaim_bytes: if is_scarce { 1 } else { u64::MAX },
             tail_entries: choose(&[0, 4, 30]),
             chunk_bytes: choose(&[200, 5000]) as usize,
             heartbeat: Duration::from_millis(200),
@@ -115,6 +120,7 @@ impl World {
             disk_millis: choose(&[2, 20, 150]),
             client_millis: choose(&[150, 500]),
             is_database: choose(&[0, 0, 1]) == 1,
+            is_scarce,
             faults: Fault::draw_kinds(&mut rng),
             mutation,
         };
@@ -175,6 +181,7 @@ impl World {
             if self.is_awake(node) {
                 self.follow_placement(node)?;
                 self.watch_links(node)?;
+                self.vary_allowance(node)?;
                 self.check_leadership(node)?;
                 self.check_copy(node)?;
             }

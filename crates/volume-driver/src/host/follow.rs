@@ -227,20 +227,39 @@ impl VolumeHost {
             None => Owner::new("volume", "", volume),
         };
         let descriptors = (self.take_descriptors)(&owner, COPY_DESCRIPTORS)?;
-        let opened = volume::open(&self.files.path_of(name), name.identity.copy.into())?;
+        let _alone = self.opening.lock();
+        let opened = self.read_files(name)?;
         let host = Surroundings {
             volume: volume.to_owned(),
             node: self.node.clone(),
             clock: self.clock.clone(),
             threads: self.threads()?,
-            queued: Arc::new(self.spare_memory.loan(&owner)),
+            queued: Arc::new(self.budgets.spare_memory().loan(&owner)),
+            budgets: self.budgets.clone(),
+            owner,
             wanted: self.wanted.clone(),
             limits: self.limits,
             _descriptors: descriptors,
         };
         let rng = Rng::seeded(random());
-        let started = RunningCopy::start(host, name.clone(), opened, &placed.placement, rng);
-        Ok(started?)
+        let copy = RunningCopy::start(host, name.clone(), opened, &placed.placement, rng)?;
+        copy.follow(placed);
+        copy.await_first_checkpoint();
+        Ok(copy)
+    }
+
+    /// Reads a copy's files on a thread that then exits. Allocators keep freed memory for the thread
+    /// that allocated it, so each thread of a pool would go on holding as much as one log.
+    fn read_files(&self, name: &CopyName) -> Result<volume::OpenedCopy, OpenFailure> {
+        let path = self.files.path_of(name);
+        let id = name.identity.copy.into();
+        let reader = std::thread::Builder::new()
+            .name("coracle-volume-open".into())
+            .spawn(move || volume::open(&path, id))?;
+        match reader.join() {
+            Ok(opened) => Ok(opened?),
+            Err(panic) => std::panic::resume_unwind(panic),
+        }
     }
 
     fn stop(&self, volume: &str) {
@@ -256,7 +275,8 @@ impl VolumeHost {
         if let Some(threads) = current.upgrade() {
             return Ok(threads);
         }
-        let threads = Threads::start(self.member, Arc::clone(&self.peers))?;
+        let reserve = volume::Reserve::new(self.directory());
+        let threads = Threads::start(self.member, Arc::clone(&self.peers), reserve)?;
         *current = Arc::downgrade(&threads);
         Ok(threads)
     }

@@ -7,15 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::caught;
-use coracle_disk::volume::{CopyLog, StoreError};
+use coracle_disk::volume::{CopyLog, LentReserve, Slack, StoreError};
 use coracle_raft::{PersistId, WalBatch};
-use coracle_volume::copy::{Input, Task};
+use coracle_volume::copy::{Input, Task, VolumeCopy};
 use parking_lot::MutexGuard;
 
 use super::{RunningCopy, State};
 
 /// The time between two attempts to write the log while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
+/// How long the next copy waits for the first checkpoint of one that has just been opened.
+const FIRST_CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
 
 /// The machine limits both queues.
 #[derive(Debug)]
@@ -90,12 +92,37 @@ impl RunningCopy {
         state.disk.log = None;
     }
 
+    /// Waits, for a limited time, until a copy that has started with too long a log has freed it.
+    pub(crate) fn await_first_checkpoint(&self) {
+        let is_busy =
+            |state: &mut State| state.disk.is_running_task && state.account.is_above_minimum();
+        self.disk_idle
+            .wait_while_for(&mut self.state.lock(), is_busy, FIRST_CHECKPOINT_WAIT);
+    }
+
+    /// Frees the node's reserve for a job, if the job needs it and may have it.
+    fn borrow_reserve(&self) -> Option<LentReserve<'_>> {
+        let reserve = &self.host.threads.reserve;
+        reserve.refresh();
+        let state = self.state.lock();
+        let is_allowed = state
+            .machine
+            .as_ref()
+            .is_some_and(VolumeCopy::may_use_reserve);
+        let borrows = is_allowed && state.account.is_disk_short(reserve);
+        drop(state);
+        borrows.then(|| reserve.lend())
+    }
+
     /// Writes all queued batches in one commit.
     fn commit(self: Arc<Self>, mut log: CopyLog) {
         let mut state = self.state.lock();
         let batches = std::mem::take(&mut state.disk.batches);
         let last = state.disk.last_batch;
-        let result = MutexGuard::unlocked(&mut state, || caught(|| log.commit(&batches)));
+        let result = MutexGuard::unlocked(&mut state, || {
+            let _reserve = self.borrow_reserve();
+            caught(|| log.commit(&batches))
+        });
         match result {
             Ok(Ok(())) => {
                 state.disk.commits += 1;
@@ -159,7 +186,13 @@ impl RunningCopy {
     }
 
     fn run_task(self: &Arc<Self>, task: Task) {
+        let reserve = self.borrow_reserve();
+        self.store.set_slack(match reserve {
+            Some(_) => Slack::GiveBack,
+            None => Slack::Keep,
+        });
         let outcome = caught(|| task.run(&mut &*self.store));
+        drop(reserve);
         let mut state = self.state.lock();
         match outcome {
             // After a failed sync, only opening the files again shows what they hold.

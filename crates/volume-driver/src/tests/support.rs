@@ -14,7 +14,7 @@ use coracle_engine::member_controller::{CopyCall, HistoryPoint, PlacedVolume};
 use coracle_member_handle::clock::Clock;
 use coracle_peers::Peers;
 use coracle_raft::MemberId;
-use coracle_runtime::budget::{Budget, Resource};
+use coracle_runtime::budget::{Budget, Budgets, Resource};
 use coracle_volume::copy::Limits;
 use coracle_volume::placement::{Demand, NodeState, Observed, Placement};
 use coracle_volume::{FileSystem, InodeId, Name, NewInode, Permissions, Volumes as _};
@@ -42,6 +42,7 @@ pub(super) struct Cluster {
     revision: Revision,
     directory: TempDir,
     limits: Limits,
+    pub(super) budgets: [Budgets; 3],
 }
 
 fn member(node: usize) -> MemberId {
@@ -68,6 +69,7 @@ impl Cluster {
             revision: Revision(1),
             directory: tempfile::tempdir().unwrap(),
             limits,
+            budgets: Default::default(),
         };
         for node in [A, B, C] {
             cluster.start_node(node);
@@ -83,7 +85,7 @@ impl Cluster {
             node: NODES[node].into(),
             member: member(node),
             directory: self.directory.path().join(NODES[node]),
-            spare_memory: coracle_runtime::budget::SpareMemory::default(),
+            budgets: self.budgets[node].clone(),
             peers: Arc::clone(&self.peers),
             clock: Clock::system(),
             take_descriptors: |owner, count| {

@@ -17,7 +17,7 @@ const ENTRY_OVERHEAD: usize = 128;
 /// The time before a failed checkpoint is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a failed write keeps the copy stalled. The next attempt falls within it.
-const FAILURE_TIME: Duration = Duration::from_secs(15);
+pub(super) const FAILURE_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct Checkpoints {
@@ -138,7 +138,12 @@ impl VolumeCopy {
         let own = &self.checkpoints;
         let is_urgent = match self.stage {
             Stage::Reviving(_) => true,
-            Stage::Running => own.is_requested || own.backlog >= self.limits.checkpoint_bytes,
+            Stage::Running => {
+                own.is_requested
+                    || own.backlog >= self.limits.checkpoint_bytes
+                    || self.must_free_memory()
+                    || self.reclaim.needs_checkpoint()
+            }
             Stage::Superseded | Stage::Halted | Stage::Lost => return None,
         };
         if own.is_running || self.applied.index == own.stable.mark.index {
@@ -180,7 +185,13 @@ impl VolumeCopy {
             self.start(Work::Checkpoint { mark, state, base });
         }
         if self.is_due(self.discard_tail_at()) {
-            self.checkpoints.has_tail = false;
+            self.discard_tail();
+        }
+    }
+
+    /// Drops the entries from before the latest checkpoint.
+    pub(super) fn discard_tail(&mut self) {
+        if self.stage == Stage::Running && std::mem::take(&mut self.checkpoints.has_tail) {
             self.checkpoints.entries.shrink_to_fit();
             self.raft(raft::Input::DiscardTail);
         }
@@ -240,6 +251,7 @@ impl VolumeCopy {
         } else {
             let index = mark.index;
             let term = mark.term;
+            self.member.limit_tail(self.tail_bytes_max());
             self.raft(raft::Input::SnapshotSaved { index, term });
         }
     }

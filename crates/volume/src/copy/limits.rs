@@ -6,9 +6,11 @@ use std::time::Duration;
 /// counts as progress, so the slowest link must carry several within the blocking time.
 const BATCH_BYTES: usize = 256 << 10;
 /// The limit on a writer's uncommitted changes. It is below Raft's limit on uncommitted entries.
-const PENDING_BYTES_MAX: usize = 32 << 20;
+const PENDING_BYTES_MAX: usize = 16 << 20;
 /// The size of the applied log at which a checkpoint starts.
-const CHECKPOINT_BYTES: usize = 32 << 20;
+const CHECKPOINT_BYTES: usize = 16 << 20;
+/// By how much a volume must shrink to get a checkpoint for that reason alone.
+const RECLAIM_BYTES: u64 = 8 << 20;
 /// How many entries stay in the log after a checkpoint, for a copy that lags slightly.
 const TAIL_ENTRIES: u64 = 10_000;
 /// The size of one piece of a snapshot.
@@ -30,6 +32,8 @@ pub struct Limits {
     /// The size of the applied log at which a checkpoint starts. If checkpoints lag, writes block
     /// at twice this size, and the copy takes no more entries at three times.
     pub checkpoint_bytes: usize,
+    /// The size of deleted data at which a checkpoint frees its disk space.
+    pub reclaim_bytes: u64,
     /// How many entries from before a checkpoint a busy volume keeps.
     pub tail_entries: u64,
     /// The size of one piece of a snapshot.
@@ -50,6 +54,7 @@ impl Default for Limits {
             batch_bytes: BATCH_BYTES,
             pending_bytes: PENDING_BYTES_MAX,
             checkpoint_bytes: CHECKPOINT_BYTES,
+            reclaim_bytes: RECLAIM_BYTES,
             tail_entries: TAIL_ENTRIES,
             chunk_bytes: CHUNK_BYTES,
             heartbeat: Duration::from_millis(100),

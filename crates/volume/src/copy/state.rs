@@ -35,7 +35,12 @@ impl Command {
     }
 
     pub(super) fn encode(&self, changes: &[Change]) -> Bytes {
-        let mut bytes = wire::encode(&(FORMAT, self));
+        self.encode_in(Vec::new(), changes)
+    }
+
+    /// Like [`Self::encode`], but uses an empty buffer.
+    pub(super) fn encode_in(&self, mut bytes: Vec<u8>, changes: &[Change]) -> Bytes {
+        wire::append(&mut bytes, &(FORMAT, self));
         bytes.reserve(changes.iter().map(Change::size).sum());
         for change in changes {
             wire::append(&mut bytes, change);

@@ -1,6 +1,7 @@
 //! Tests of three copies whose disks and links take no time. The faults are in `coracle-swarm`.
 
 mod outages;
+mod scarcity;
 mod thrift;
 
 use std::collections::BTreeSet;

@@ -113,6 +113,12 @@ impl VolumeCopy {
         goals.any(|goal| matches!(goal, Goal::Mount { epoch } if self.is_writer(epoch)))
     }
 
+    pub(super) fn awaits_room_since(&self) -> Option<Instant> {
+        let waits = self.waits.values();
+        let blocked = waits.filter(|wait| matches!(wait.goal, Goal::Room(_)));
+        blocked.map(|wait| wait.started).min()
+    }
+
     pub(super) fn is_repair_awaited(&self, block: Block) -> bool {
         let mut waits = self.waits.values();
         waits.any(|wait| wait.goal == Goal::Repair(block))

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use coracle_base::{Instant, Now};
 use coracle_raft::{self as raft, MemberKind, ProposalId};
 
+use super::buffers::Buffers;
 use super::message::Body;
 use super::state::Command;
 use super::{Output, SessionId, Stage, SubmitError, VolumeCopy};
 use crate::placement::CopyId;
-use crate::{Change, Checkpoint, FileError, Operation, Tree};
+use crate::{Change, Checkpoint, FileError, Name, Operation, PAGE_BYTES, Tree};
 
 /// How long changes that nobody waits for may collect before they are proposed. The writes before
 /// a sync then share its entry.
@@ -49,12 +50,16 @@ struct Session {
     opened_at: Instant,
     /// The size of all those batches.
     bytes: usize,
+    /// At most this much committed data is in `working` a second time, apart from the log's.
+    duplicated: usize,
 }
 
 #[derive(Debug, Default)]
 struct Batch {
     changes: Vec<Change>,
     bytes: usize,
+    /// The part of `bytes` that shares no memory with the batch's entry.
+    duplicated: usize,
     /// The encoded batch, if its last change shares that memory.
     entry: Option<Bytes>,
     /// The proposal that may still commit this batch.
@@ -64,14 +69,19 @@ struct Batch {
 impl Session {
     /// Encodes the open batch with a last change, if that is a write, and moves its data into the
     /// result. The working tree and the log would otherwise each keep it until a checkpoint.
-    fn encode_ending_with(&self, last: &mut Change) -> Option<Bytes> {
+    fn encode_ending_with(
+        &self,
+        last: &mut Change,
+        buffers: &mut Buffers,
+        now: Instant,
+    ) -> Option<Bytes> {
         let changes = [&self.open.changes, std::slice::from_ref(last)].concat();
         let Operation::Write { bytes, .. } = &mut last.operation else {
             return None;
         };
         let session = self.id.0;
         let sequence = self.next_sequence();
-        let entry = Command::Batch { session, sequence }.encode(&changes);
+        let entry = buffers.encode(now, &Command::Batch { session, sequence }, &changes);
         // The data is the last field of a change.
         *bytes = entry.slice(entry.len() - bytes.len()..);
         Some(entry)
@@ -111,6 +121,12 @@ impl Writer {
 
     pub(super) fn pending_bytes(&self) -> usize {
         self.session.as_ref().map_or(0, |session| session.bytes)
+    }
+
+    pub(super) fn duplicated_bytes(&self) -> usize {
+        self.session
+            .as_ref()
+            .map_or(0, |session| session.duplicated)
     }
 
     /// The number of batches that the session has committed.
@@ -174,13 +190,17 @@ impl VolumeCopy {
         operation: Operation,
         capacity: u64,
     ) -> Result<&Tree, SubmitError> {
-        self.working_tree(session)?;
+        let tree = self.working_tree(session)?;
         let has_room = match operation {
             Operation::Write { .. } => self.has_room(),
             // There is at most one release for each inode, so they cannot grow without limit.
             Operation::Release { .. } => true,
             // Deleting a file may be what lets checkpoints succeed again.
-            _ => self.writer.pending_bytes() < self.limits.pending_bytes && !self.is_overloaded(),
+            _ => {
+                self.writer.pending_bytes() < self.limits.pending_bytes
+                    && !self.is_overloaded()
+                    && (self.allows_changes() || is_deletion(tree, &operation))
+            }
         };
         if !has_room {
             return Err(SubmitError::Busy);
@@ -188,7 +208,7 @@ impl VolumeCopy {
         let session = self.writer.session.as_mut().ok_or(FileError::Fenced)?;
         let mut change = session.working.prepare(operation, now.wall, capacity)?;
         let entry = if change.size() >= self.limits.batch_bytes {
-            session.encode_ending_with(&mut change)
+            session.encode_ending_with(&mut change, &mut self.buffers, now.mono)
         } else {
             None
         };
@@ -198,6 +218,9 @@ impl VolumeCopy {
         }
         session.bytes += change.size();
         session.open.bytes += change.size();
+        if entry.is_none() {
+            session.open.duplicated += change.size();
+        }
         session.open.changes.push(change);
         if session.open.bytes >= self.limits.batch_bytes {
             session.open.entry = entry;
@@ -219,6 +242,7 @@ impl VolumeCopy {
         self.writer.pending_bytes() < self.limits.pending_bytes
             && self.checkpoints.backlog() < 2 * self.limits.checkpoint_bytes
             && !self.is_overloaded()
+            && self.allows_changes()
     }
 
     /// Whether this copy writes in an epoch, as far as it knows. Only the log decides.
@@ -291,7 +315,8 @@ impl VolumeCopy {
                     self.last_proposal.0 += 1;
                     batch.proposal = Some(self.last_proposal);
                     let session = session.id.0;
-                    let encode = || Command::Batch { session, sequence }.encode(&batch.changes);
+                    let command = Command::Batch { session, sequence };
+                    let encode = || self.buffers.encode(self.now.mono, &command, &batch.changes);
                     let data = batch.entry.take().unwrap_or_else(encode);
                     proposals.push(raft::Input::ProposeThriftily(self.last_proposal, data));
                 }
@@ -360,6 +385,7 @@ impl VolumeCopy {
                 open: Batch::default(),
                 opened_at: self.now.mono,
                 bytes: 0,
+                duplicated: 0,
             });
         }
     }
@@ -379,6 +405,13 @@ impl VolumeCopy {
         {
             session.committed += 1;
             session.bytes -= batch.bytes;
+            session.duplicated = session.duplicated.saturating_add(batch.duplicated);
+        }
+        // The two trees are equal now, and the committed one shares its data with the log. Sharing
+        // their nodes makes the next change copy some, so this is not done for every commit.
+        if session.bytes == 0 && session.duplicated >= self.limits.batch_bytes / 4 {
+            session.working = self.state.tree.clone();
+            session.duplicated = 0;
         }
         if session.committed > committed {
             self.extend_deadlines();
@@ -399,5 +432,27 @@ impl VolumeCopy {
         if let Err(error) = result {
             self.halt(error.into());
         }
+    }
+}
+
+/// Whether an operation removes a name or pages. The size of the tree limits the number of those.
+fn is_deletion(tree: &Tree, operation: &Operation) -> bool {
+    match operation {
+        Operation::Unlink { .. } | Operation::RemoveDirectory { .. } => true,
+        Operation::Rename { from, to } if from != to => {
+            let replaced = Name {
+                directory: to.directory,
+                name: &to.name,
+            };
+            tree.lookup(replaced).is_ok()
+        }
+        Operation::SetAttributes { inode, changes } => {
+            let pages = |bytes: u64| bytes.div_ceil(PAGE_BYTES as u64);
+            let allocated = tree.attributes(*inode).map_or(0, |file| file.allocated);
+            changes
+                .length
+                .is_some_and(|length| pages(length) < pages(allocated))
+        }
+        _ => false,
     }
 }

@@ -17,10 +17,12 @@ enum Step {
     Propose,
     /// Takes a checkpoint, and keeps this many entries before it.
     Checkpoint(u64),
+    /// Makes the later checkpoints close every gap.
+    GiveBackSlack,
 }
 
 /// Pages are shared, replaced, freed, used again and moved, and the index gains and loses parts.
-const STEPS: [Step; 12] = [
+const STEPS: [Step; 13] = [
     Step::Write {
         offset: 100,
         length: 2 * BLOCK_BYTES,
@@ -42,6 +44,7 @@ const STEPS: [Step; 12] = [
     },
     Step::Truncate(8 * PAGE_BYTES),
     Step::Checkpoint(2),
+    Step::GiveBackSlack,
     Step::Write {
         offset: 5,
         length: 3 * PAGE_BYTES,
@@ -71,6 +74,10 @@ impl Running {
                 let mut batch = self.batch_of(write(0, pattern(0, 2 * PAGE_BYTES)));
                 batch.hard_state = None;
                 self.log.commit(&[batch])
+            }
+            Step::GiveBackSlack => {
+                self.store.set_slack(Slack::GiveBack);
+                Ok(())
             }
             Step::Checkpoint(tail) => return self.checkpoint_with_tail(tail),
         };

@@ -138,7 +138,7 @@ impl World {
                 "a request has no response"
             } else if !progress.is_quiescent && placement.copies.len() > 1 {
                 "the group is not quiescent"
-            } else if progress.log_bytes + progress.pending_bytes + tree.changed_blocks() > 0 {
+            } else if running.copy.memory_bytes() + tree.changed_blocks() > 0 {
                 "a copy holds changes in memory"
             } else if !disk.damaged.is_empty() || progress.missing_blocks > 0 {
                 "a block is damaged"
