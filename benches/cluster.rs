@@ -21,7 +21,8 @@
 //! the first argument, and has options of its own. Times are real, on this machine as it is now:
 //! the figures of a busy one are worse, the CPU times less so.
 //!
-//! The part api-requests is run like envtest, and api-watches like compare.
+//! The part api-requests is run like envtest, and api-watches, compare-databases and compare-writes
+//! like compare.
 
 use std::process::ExitCode;
 
@@ -65,7 +66,8 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    let wanted = |part: &str| parts.is_empty() || parts.iter().any(|name| name == part);
+    let is_named = |part: &str| parts.iter().any(|name| name == part);
+    let wanted = |part: &str| parts.is_empty() || is_named(part);
     let mut report = Report::default();
     runtime.block_on(async {
         if wanted("start") {
@@ -122,7 +124,7 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         }
         let of_wasm = |part: &str| match part {
             // These measure a given binary, so they run only if they are named.
-            "wasm-http" | "wasm-ingress" => parts.iter().any(|name| name == part),
+            "wasm-http" | "wasm-ingress" => is_named(part),
             _ => wanted("wasm") || wanted(part),
         };
         if wasm::PARTS.into_iter().any(of_wasm) {
@@ -138,7 +140,7 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
             )
             .await?;
         }
-        if parts.iter().any(|name| name == volumes::GROWTH) {
+        if is_named(volumes::GROWTH) {
             let is_growth = |part: &str| part == volumes::GROWTH;
             volumes::measure(&mut report, is_growth, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }
@@ -149,22 +151,28 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         if !parts.is_empty() {
             languages::measure(&mut report, of_languages).await?;
         }
-        if parts.iter().any(|name| name == "compare") {
+        if is_named("compare") {
             compare::measure(&mut report).await?;
         }
-        if parts.iter().any(|name| name == "compare-guests") {
+        if is_named("compare-guests") {
             compare::guests::measure(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }
-        if parts.iter().any(|name| name == "api-requests") {
+        if is_named("compare-databases") {
+            compare::volumes::memory(&mut report).await?;
+        }
+        if is_named("compare-writes") {
+            compare::volumes::writes(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
+        }
+        if is_named("api-requests") {
             compare::api::requests(&mut report).await?;
         }
-        if parts.iter().any(|name| name == "api-watches") {
+        if is_named("api-watches") {
             compare::api::watches(&mut report).await?;
         }
-        if parts.iter().any(|name| name == "dev") {
+        if is_named("dev") {
             dev::measure(&mut report).await?;
         }
-        if parts.iter().any(|name| name == "envtest") {
+        if is_named("envtest") {
             envtest::measure(&mut report).await?;
         }
         anyhow::Ok(())

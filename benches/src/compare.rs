@@ -20,7 +20,10 @@ pub mod api;
 pub mod envtest;
 pub(crate) mod etcd;
 pub mod guests;
+pub mod volumes;
 
+/// The variable that names the earlier binary.
+const BASELINE: &str = "CORACLE_BENCH_BASELINE";
 const ROUNDS: usize = 7;
 const PODS: usize = 5_000;
 /// As many pods on each node as in Kubernetes' largest cluster.
@@ -71,7 +74,7 @@ async fn side_by_side<const N: usize>(
 ) -> anyhow::Result<()> {
     let programs = [
         program::named(program::MEASURED)?,
-        program::named("CORACLE_BENCH_BASELINE")?,
+        program::named(BASELINE)?,
     ];
     let mut rounds = Vec::new();
     for number in 0..ROUNDS {

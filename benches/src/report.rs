@@ -147,10 +147,19 @@ pub(crate) fn process_cpu(pid: u32) -> anyhow::Result<Duration> {
 
 /// The resident bytes of another process.
 pub(crate) fn process_memory(pid: u32) -> anyhow::Result<u64> {
+    status_bytes(pid, "VmRSS:")
+}
+
+/// The same without mapped files, whose pages the kernel may drop at any time.
+pub(crate) fn anonymous_memory(pid: u32) -> anyhow::Result<u64> {
+    status_bytes(pid, "RssAnon:")
+}
+
+fn status_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status
         .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .find_map(|line| line.strip_prefix(field))
         .context("it runs")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }

@@ -35,7 +35,7 @@ pub const PARTS: [&str; 4] = [
 pub const GROWTH: &str = "volumes-growth";
 
 const FILES_IMAGE: &str = "example.com/files:1";
-const WRITES_IMAGE: &str = "example.com/writes:1";
+pub(crate) const WRITES_IMAGE: &str = "example.com/writes:1";
 const SQLITE_IMAGE: &str = "example.com/sqlite:1";
 pub(crate) const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const FILE_MIB: u32 = 1024;
@@ -162,7 +162,7 @@ async fn file_times(api: &Api, class: &str) -> anyhow::Result<FileTimes> {
 }
 
 /// Runs a container to its end with a claim at `/data`, and returns its log.
-async fn run_pod(
+pub(crate) async fn run_pod(
     api: &Api,
     name: &str,
     claim: &str,
