@@ -9,7 +9,6 @@ use std::time::Duration;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
 use coracle_api::{Object, ObjectKey, storage};
 use coracle_base::Instant;
-use coracle_volume::ReplicatedVolume;
 
 use super::Scheduler;
 use crate::decision::Decision;
@@ -83,13 +82,12 @@ impl Scheduler {
         Some(reservation)
     }
 
-    /// Wakes the waiting pods that may benefit from a changed claim, a free volume, the copies of a
-    /// replicated volume, or a StorageClass.
+    /// Wakes the waiting pods that may benefit from a changed claim, volume or StorageClass.
     pub(super) fn storage_changed(&mut self, object: &Object) {
         let key = object.key();
         let claim = if key.resource == PERSISTENT_VOLUME_CLAIMS {
             Some(key.clone())
-        } else if key.resource == PERSISTENT_VOLUMES && ReplicatedVolume::stored(object).is_some() {
+        } else if key.resource == PERSISTENT_VOLUMES {
             storage::claim_of(object)
         } else {
             None
@@ -106,9 +104,7 @@ impl Scheduler {
             {
                 self.queue.wake(&pod.key, self.now);
             }
-        } else if key.resource == STORAGE_CLASSES
-            || (key.resource == PERSISTENT_VOLUMES && storage::claim_of(object).is_none())
-        {
+        } else if key.resource == STORAGE_CLASSES || key.resource == PERSISTENT_VOLUMES {
             self.queue.wake_all(self.now);
         }
     }

@@ -1,4 +1,4 @@
-//! Pods with a replicated claim.
+//! Pods with a claim, which is replicated unless a test says otherwise.
 
 use std::time::Duration;
 
@@ -142,4 +142,29 @@ fn a_pod_fits_elsewhere_only_where_there_is_a_copy_and_room() {
     let pod = view.object(&pod_key("web")).unwrap();
     assert!(fits_elsewhere(&view, pod, &["b", "c"]));
     assert!(!fits_elsewhere(&view, pod, &["b", "d"]));
+}
+
+#[test]
+fn a_waiting_pod_is_scheduled_when_its_local_volume_gets_another_node() {
+    let mut c = Cluster::new();
+    c.node("new", member(&[]));
+    c.claim(&json!({}));
+    let place = |c: &mut Cluster, node: &str| {
+        let term =
+            json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+        let volume = json!({
+            "metadata": {"name": "v", "uid": "volume"},
+            "spec": {
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+                "claimRef": {"namespace": "default", "name": "data", "uid": "claim"},
+            },
+        });
+        c.put(&ObjectKey::new(PERSISTENT_VOLUMES, "", "v"), &volume);
+    };
+    place(&mut c, "old");
+    c.pod("web", mounts());
+    c.check_refusal("PersistentVolume's node affinity");
+    place(&mut c, "new");
+    c.now = c.now.after(Duration::from_secs(2));
+    assert_eq!(c.schedule(), ["web -> new"]);
 }
