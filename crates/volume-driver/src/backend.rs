@@ -52,6 +52,10 @@ impl Backend for Session {
     fn confirm(&self) -> Result<(), FileError> {
         wait_for(&self.copy, |wait| Input::Confirm(wait, self.id))
     }
+
+    fn confirm_writer(&self) -> Result<(), FileError> {
+        wait_for(&self.copy, |wait| Input::ConfirmWriter(wait, self.id))
+    }
 }
 
 /// A tree that does not change, and whose blocks stay until it is dropped.

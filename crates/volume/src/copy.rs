@@ -269,6 +269,7 @@ impl VolumeCopy {
             Input::Mount { wait, epoch } => self.wait_for(wait, Goal::Mount { epoch }),
             Input::Sync(wait, session) => self.sync(wait, session),
             Input::Confirm(wait, session) => self.confirm(wait, session),
+            Input::ConfirmWriter(wait, session) => self.confirm_writer(wait, session),
             Input::AwaitRoom(wait, session) => self.wait_for(wait, Goal::Room(session)),
             Input::Repair(wait, block) => {
                 self.repair_now(block);

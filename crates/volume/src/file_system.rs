@@ -220,6 +220,10 @@ pub trait FileSystem: Debug + Send + Sync {
     /// even if nothing has changed. What was read before the call was therefore current.
     fn confirm(&self) -> Result<(), FileError>;
 
+    /// Like [`Self::confirm`], but need not wait for any change. This suits a caller that has read
+    /// only what it knows to be durable.
+    fn confirm_writer(&self) -> Result<(), FileError>;
+
     fn usage(&self) -> Result<Usage, FileError>;
 }
 

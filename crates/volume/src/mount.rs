@@ -37,6 +37,11 @@ pub trait Backend: Debug + Send + Sync {
 
     /// See [`FileSystem::confirm`].
     fn confirm(&self) -> Result<(), FileError>;
+
+    /// See [`FileSystem::confirm_writer`].
+    fn confirm_writer(&self) -> Result<(), FileError> {
+        self.confirm()
+    }
 }
 
 /// A file system on a backend. A session must have only one, because it counts the open files.
@@ -228,6 +233,10 @@ impl<B: Backend> FileSystem for Mount<B> {
 
     fn confirm(&self) -> Result<(), FileError> {
         self.backend.confirm()
+    }
+
+    fn confirm_writer(&self) -> Result<(), FileError> {
+        self.backend.confirm_writer()
     }
 
     fn usage(&self) -> Result<Usage, FileError> {

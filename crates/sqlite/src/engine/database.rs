@@ -56,9 +56,10 @@ pub(crate) struct Database {
 
 impl Database {
     pub(super) fn new(volume: Arc<dyn FileSystem>) -> Self {
+        let files = Arc::new(Files::new(volume));
         Self {
-            confirmations: Arc::new(Confirmations::new(Arc::clone(&volume))),
-            files: Arc::new(Files::new(volume)),
+            confirmations: Arc::new(Confirmations::new(Arc::clone(&files))),
+            files,
             writers: Arc::default(),
             importers: Arc::new(Semaphore::new(1)),
             setup: Mutex::default(),

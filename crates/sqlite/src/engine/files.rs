@@ -76,6 +76,9 @@ pub(super) struct Files {
     locks: Mutex<[Holders; WAL_LOCKS]>,
     /// How often the write lock has been released, which identifies the current write transaction.
     transaction: AtomicU64,
+    /// Counts the commits. Each is counted after it has reached the volume, and before any other
+    /// connection can see it. The first stands for all that the files had when they were opened.
+    commits: AtomicU64,
     /// Set once an import has replaced the files. Their names then belong to another `Files`, with
     /// locks of its own, so every use of a name holds a read lock on this.
     is_replaced: RwLock<bool>,
@@ -89,8 +92,13 @@ impl Files {
             regions: Mutex::default(),
             locks: Mutex::default(),
             transaction: AtomicU64::new(0),
+            commits: AtomicU64::new(1),
             is_replaced: RwLock::new(false),
         }
+    }
+
+    pub(super) fn commits(&self) -> u64 {
+        self.commits.load(Ordering::Acquire)
     }
 
     /// Returns a file's length in bytes, or `None` if it does not exist.
@@ -124,6 +132,7 @@ impl Files {
             holds: [Hold::Nothing; WAL_LOCKS],
             pending: Pending::default(),
             transaction: 0,
+            has_frames: false,
         })
     }
 
@@ -173,6 +182,7 @@ impl Files {
         self.volume
             .rename(Role::Upload.name(), Role::Replacement.name())?;
         *is_replaced = true;
+        self.commits.fetch_add(1, Ordering::Release);
         // If this fails, the next connection repeats it.
         let _ = self.install_replacement();
         Ok(())
@@ -222,6 +232,8 @@ pub(super) struct File {
     pending: Pending,
     /// The write transaction that made them.
     transaction: u64,
+    /// Whether that transaction has written more than the WAL's header since its last sync.
+    has_frames: bool,
 }
 
 impl File {
@@ -252,6 +264,7 @@ impl File {
             }
         }
         self.pending.add(offset, bytes);
+        self.has_frames |= offset > 0;
         Ok(())
     }
 
@@ -275,12 +288,23 @@ impl File {
         Ok(())
     }
 
+    /// Flushes, and counts a commit if this is one. SQLite also syncs a new header of the WAL, and
+    /// both files during a checkpoint, which changes nothing that a reader sees.
+    pub(super) fn sync(&mut self) -> Result<(), FileError> {
+        self.flush()?;
+        if std::mem::take(&mut self.has_frames) {
+            self.files.commits.fetch_add(1, Ordering::Release);
+        }
+        Ok(())
+    }
+
     /// A commit flushes, so what an earlier transaction left was rolled back. Other connections may
     /// have committed at the same offsets since.
     fn discard_rolled_back(&mut self) {
         let current = self.files.transaction.load(Ordering::Acquire);
         if self.transaction != current {
             self.transaction = current;
+            self.has_frames = false;
             self.pending = Pending::default();
         }
     }

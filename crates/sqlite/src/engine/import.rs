@@ -16,6 +16,10 @@ use super::files::{File, Role};
 use super::session::{INSTRUCTIONS_PER_CHECK, VIRTUAL_TABLES_MAX, count_virtual_tables};
 use super::vfs;
 
+/// How far an upload may be ahead of the other copies, in bytes. A volume replicates in order, so
+/// every commit of the current database waits behind that much.
+const UNSYNCED_BYTES_MAX: u64 = 1 << 20;
+
 /// Why a file was not imported. The database is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ImportError {
@@ -80,6 +84,9 @@ impl Import {
             return Err(ImportError::Length(self.length));
         }
         self.file.write(self.received, part)?;
+        if end / UNSYNCED_BYTES_MAX > self.received / UNSYNCED_BYTES_MAX {
+            self.file.files.volume.sync()?;
+        }
         self.received = end;
         Ok(())
     }
@@ -99,7 +106,7 @@ impl Import {
         // This undoes the only change that an export makes.
         self.file
             .write(FORMAT_VERSIONS.start as u64, &FORMAT_WITH_WAL)?;
-        // Wait for the bulk of the data now, while a failure still has a known outcome.
+        // Wait for the rest of the data now, while a failure still has a known outcome.
         self.file.files.volume.sync()?;
         Ok(self.file.files.replace()?)
     }

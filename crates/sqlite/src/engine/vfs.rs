@@ -375,7 +375,7 @@ unsafe extern "C" fn truncate<F: Contents>(handle: *mut ffi::sqlite3_file, lengt
 unsafe extern "C" fn sync(handle: *mut ffi::sqlite3_file, _: c_int) -> c_int {
     // SAFETY: the file is open.
     let file = unsafe { file_of::<File>(handle) };
-    code_of(file.flush(), ffi::SQLITE_IOERR_FSYNC)
+    code_of(file.sync(), ffi::SQLITE_IOERR_FSYNC)
 }
 
 unsafe extern "C" fn file_size<F: Contents>(

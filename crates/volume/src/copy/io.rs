@@ -79,6 +79,8 @@ pub enum Input {
     Sync(WaitId, SessionId),
     /// Like `Sync`, and also confirms that no later session had started before this input.
     Confirm(WaitId, SessionId),
+    /// Like `Confirm`, but does not wait for the session's changes.
+    ConfirmWriter(WaitId, SessionId),
     /// Waits until changes are accepted again. The response is [`Output::Done`].
     AwaitRoom(WaitId, SessionId),
     /// Replaces a block that could not be read. After [`Output::Done`] with `Ok`, read again from

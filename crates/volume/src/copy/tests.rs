@@ -414,6 +414,28 @@ fn a_writer_that_was_cut_off_is_fenced_and_rolled_back() {
 }
 
 #[test]
+fn a_writer_is_confirmed_before_its_changes_commit_but_never_after_it_was_replaced() {
+    let (mut group, session) = Group::with_file();
+    group.write(session, 0, 1).unwrap();
+    assert_eq!(group.call(0, session, Input::ConfirmWriter), Ok(()));
+    assert_eq!(group.version(0), 1);
+
+    group.isolate(Some(0));
+    group.advance(5);
+    group.move_writer();
+    group.mount(1).unwrap();
+    assert_eq!(
+        group.call(0, session, Input::ConfirmWriter),
+        Err(FileError::NoMajority)
+    );
+    group.isolate(None);
+    assert_eq!(
+        group.call(0, session, Input::ConfirmWriter),
+        Err(FileError::Fenced)
+    );
+}
+
+#[test]
 fn an_orderly_move_keeps_unsynced_writes_and_needs_no_timer() {
     let (mut group, session) = Group::with_file();
     group.write(session, 0, 1).unwrap();

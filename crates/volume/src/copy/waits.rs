@@ -77,6 +77,12 @@ impl VolumeCopy {
         }
     }
 
+    pub(super) fn confirm_writer(&mut self, id: WaitId, session: SessionId) {
+        let batches = self.writer.committed();
+        self.wait_for(id, Goal::Commit { session, batches });
+        self.set_read(ReadId(id.0), Read::Needed);
+    }
+
     pub(super) fn drive_reads(&mut self) {
         let mut needed = Vec::new();
         for (id, wait) in &mut self.waits {

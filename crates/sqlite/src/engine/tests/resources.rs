@@ -56,6 +56,20 @@ fn the_node_recalls_the_memory_of_a_large_client_and_spares_a_small_one() {
 }
 
 #[test]
+fn a_vacuum_of_30_megabytes_leaves_little_memory_in_use() {
+    let mut node = Node::new();
+    node.memory_limit = 256 * MIB;
+    let mut session = node.open();
+    let rows = format!("{ENDLESS} SELECT zeroblob(100000) FROM n LIMIT 300");
+    assert_eq!(
+        run(&mut session, &format!("CREATE TABLE t AS {rows}; VACUUM")),
+        ""
+    );
+    let lent = node.budgets.spare_memory().lent();
+    assert!(lent < 5 * MIB, "{lent}");
+}
+
+#[test]
 fn a_statement_obeys_its_pods_cpu_limit_while_it_runs() {
     let mut node = Node::new();
     node.cpu_millis = Some(100);

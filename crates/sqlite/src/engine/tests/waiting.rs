@@ -1,5 +1,6 @@
 //! Requests that wait for other writers, or for a volume whose confirmations the test holds.
 
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use coracle_base::{Rng, Timestamp};
@@ -12,6 +13,7 @@ use super::*;
 use crate::engine::VirtualTime;
 use crate::engine::confirmations::Waiter;
 use crate::engine::session::{Need, WRITER_TIMEOUT};
+use crate::protocol::ImportStep;
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 const TABLE: &str = "CREATE TABLE t (a UNIQUE)";
@@ -23,6 +25,8 @@ struct Held {
     volume: MemoryVolume,
     /// `None` while confirmations pass.
     waiting: Mutex<Option<Vec<Waiter>>>,
+    /// Whether the writer is confirmed at once, even while its changes wait.
+    has_majority: AtomicBool,
 }
 
 impl Backend for Held {
@@ -58,6 +62,13 @@ impl Backend for Held {
         }
         verdict.blocking_recv().unwrap()
     }
+
+    fn confirm_writer(&self) -> Result<(), FileError> {
+        if self.has_majority.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.confirm()
+    }
 }
 
 /// A database whose first commit, of the row 0, is waiting for its confirmation.
@@ -65,6 +76,8 @@ struct Replicating {
     node: Node,
     volume: Arc<Mount<Held>>,
     first: Pending,
+    /// A database without sessions is closed, and forgets which commits are durable.
+    _idle: SessionHandle,
 }
 
 impl Replicating {
@@ -72,6 +85,7 @@ impl Replicating {
         let volume = Arc::new(Mount::new(Held {
             volume: MemoryVolume::with_capacity(256 * MIB),
             waiting: Mutex::default(),
+            has_majority: AtomicBool::new(false),
         }));
         let mut node = Node::on(volume.clone());
         node.memory_limit = 256 * MIB;
@@ -79,12 +93,32 @@ impl Replicating {
         *volume.backend().waiting.lock() = Some(Vec::new());
         let first = Pending::start(node.open(), insert(0));
         let this = Self {
+            _idle: node.open(),
             node,
             volume,
             first,
         };
         this.until_held();
         this
+    }
+
+    /// Makes the first commit durable. From then on, only changes wait for a verdict.
+    fn settled() -> Self {
+        let mut this = Self::new();
+        this.decide(Ok(()));
+        this.first.reply();
+        this.volume
+            .backend()
+            .has_majority
+            .store(true, Ordering::Relaxed);
+        this
+    }
+
+    /// Reads the table, which must need no verdict.
+    fn count_rows(&self) -> String {
+        let mut session = self.node.open();
+        let read = async move { session.run(statement("SELECT count(*) FROM t")).await };
+        text(Pending(Box::pin(read)).reply())
     }
 
     fn until_held(&self) {
@@ -220,6 +254,52 @@ fn no_row_error_or_export_reveals_a_commit_before_it_is_durable() {
             assert!(matches!(reply, Reply::Lost(_)), "{begin:?}, {request:?}");
         }
     }
+}
+
+#[test]
+fn a_read_waits_for_a_large_transaction_only_once_that_has_committed() {
+    let database = Replicating::settled();
+    let mut writer = database.node.open();
+    for sql in ["BEGIN", "INSERT INTO t VALUES (zeroblob(3000000))"] {
+        assert_eq!(text(execute(&mut writer, sql, &[])), "");
+    }
+    assert_eq!(database.count_rows(), "1");
+
+    let _commit = Pending::start(writer, statement("COMMIT"));
+    database.until_held();
+    let count = statement("SELECT count(*) FROM t");
+    let mut read = database.run_until_waiting(database.node.open(), count);
+    database.decide(Ok(()));
+    assert_eq!(text(read.reply()), "2");
+}
+
+#[test]
+fn an_import_waits_for_the_other_copies_and_a_read_does_not_wait_for_it() {
+    let database = Replicating::settled();
+    let mut importer = database.node.open();
+    send(
+        &mut importer,
+        Request::Import(ImportStep::Begin { length: 20 * MIB }),
+    );
+    let part = ImportStep::Part(vec![0; MIB as usize].into());
+    let mut upload = Pending::start(importer, Request::Import(part));
+    database.until_held();
+    assert_eq!(database.count_rows(), "1");
+    database.decide(Ok(()));
+    assert_eq!(text(upload.reply()), "");
+}
+
+#[test]
+fn a_read_of_durable_rows_still_fails_without_a_majority() {
+    let database = Replicating::settled();
+    database
+        .volume
+        .backend()
+        .has_majority
+        .store(false, Ordering::Relaxed);
+    let mut read = Pending::start(database.node.open(), statement("SELECT a FROM t"));
+    database.decide(FAILURE);
+    assert!(matches!(read.reply(), Reply::Lost(_)));
 }
 
 #[test]
