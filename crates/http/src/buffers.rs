@@ -25,6 +25,13 @@ pub const UNSENT_BYTES_MAX: usize = 32 << 10;
 const GUARANTEED_BYTES: u64 = 1 << 20;
 /// How long a client may leave a part of its response unread while the memory is needed.
 const STALL_MAX: Duration = Duration::from_secs(2);
+/// A client may pause for as long as it takes to read what it was sent at this rate. Buffers lie
+/// between it and the server, so even one that reads steadily seems to do so in bursts.
+const BYTES_PER_SECOND_MIN: u32 = 32 << 10;
+/// The longest such pause.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Longer parts are split, because only a whole part counts as progress.
+const PART_BYTES_MAX: usize = 128 << 10;
 /// How long a request waits for memory.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// How often a waiting request looks for stalled clients, and for memory that others have released.
@@ -197,8 +204,10 @@ impl Borrower for Buffers {
         let mut stalled: Vec<_> = transfers
             .iter()
             .filter_map(Weak::upgrade)
-            .filter_map(|transfer| Some((transfer.unsent.lock().since?, Arc::clone(&transfer))))
-            .filter(|(since, _)| *since + STALL_MAX <= now)
+            .filter_map(|transfer| {
+                Some((transfer.unsent.lock().stalls_at()?, Arc::clone(&transfer)))
+            })
+            .filter(|(since, _)| *since <= now)
             .collect();
         stalled.sort_by_key(|(since, _)| *since);
         let mut released = 0;
@@ -240,8 +249,25 @@ struct Unsent {
     bytes: usize,
     /// When the client last finished a part, or had none to read. `None` while it has none.
     since: Option<Instant>,
+    /// When the slowest acceptable client would have read the parts that were sent.
+    read_by: Option<Instant>,
     /// Wakes the body once the client has caught up.
     waker: Option<Waker>,
+}
+
+impl Unsent {
+    /// Returns the time from which the client counts as stalled, if it has anything to read.
+    fn stalls_at(&self) -> Option<Instant> {
+        Some(self.since? + STALL_MAX).max(self.read_by)
+    }
+
+    fn record_sent(&mut self, length: usize, now: Instant) {
+        self.bytes -= length;
+        self.since = (self.bytes > 0).then_some(now);
+        let reading = Duration::from_secs(length as u64) / BYTES_PER_SECOND_MIN;
+        let start = self.read_by.map_or(now, |earlier| earlier.max(now));
+        self.read_by = Some((start + reading).min(now + PAUSE_MAX));
+    }
 }
 
 impl Transfer {
@@ -250,6 +276,7 @@ impl Transfer {
     pub fn send<B>(self, body: B) -> Paced<B> {
         Paced {
             body,
+            rest: Bytes::new(),
             progress: self.0,
         }
     }
@@ -259,6 +286,8 @@ impl Transfer {
 #[derive(Debug)]
 pub struct Paced<B> {
     body: B,
+    /// What remains of a long part.
+    rest: Bytes,
     progress: Arc<Progress>,
 }
 
@@ -270,19 +299,38 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Paced<B> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let Self { body, progress } = &mut *self;
+        let Self {
+            body,
+            rest,
+            progress,
+        } = &mut *self;
         ready!(progress.poll_caught_up(cx));
-        let frame = ready!(Pin::new(body).poll_frame(cx));
-        let track = |frame: Frame<Bytes>| frame.map_data(|bytes| progress.track(bytes));
-        Poll::Ready(frame.map(|frame| frame.map(track)))
+        let frame = if rest.is_empty() {
+            ready!(Pin::new(body).poll_frame(cx))
+        } else {
+            Some(Ok(Frame::data(std::mem::take(rest))))
+        };
+        let track = |mut bytes: Bytes| {
+            if bytes.len() > PART_BYTES_MAX {
+                *rest = bytes.split_off(PART_BYTES_MAX);
+            }
+            progress.track(bytes)
+        };
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(track))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.rest.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        let rest = self.rest.len() as u64;
+        let mut hint = self.body.size_hint();
+        if let Some(upper) = hint.upper() {
+            hint.set_upper(upper.saturating_add(rest));
+        }
+        hint.set_lower(hint.lower().saturating_add(rest));
+        hint
     }
 }
 
@@ -324,8 +372,7 @@ struct Part {
 impl Drop for Part {
     fn drop(&mut self) {
         let mut unsent = self.progress.unsent.lock();
-        unsent.bytes -= self.length;
-        unsent.since = (unsent.bytes > 0).then(Instant::now);
+        unsent.record_sent(self.length, Instant::now());
         let waker = unsent.waker.take();
         drop(unsent);
         if let Some(waker) = waker {
@@ -351,7 +398,7 @@ mod tests {
     use std::convert::Infallible;
 
     use futures_util::{FutureExt as _, stream};
-    use http_body_util::{BodyExt as _, StreamBody};
+    use http_body_util::{BodyExt as _, Full, StreamBody};
 
     use super::*;
 
@@ -401,6 +448,26 @@ mod tests {
         let fourth = buffers.admit(MIB, Disconnect::default()).await;
         assert!(matches!(fourth, Err(NoRoom::Limit(_))));
         assert!(!patient.0.is_cancelled());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_reads_40_kilobytes_a_second_is_disconnected_only_once_it_stops() {
+        let buffers = buffers(&SpareMemory::default(), "shop");
+        let client = Disconnect::default();
+        let transfer = buffers.admit(MIB, client.clone()).await.unwrap();
+        let mut body = transfer.send(Full::new(Bytes::from(vec![0; 4 << 20])));
+        // The kernel takes the first part at once.
+        body.frame().await;
+        for _ in 0..20 {
+            let part = body.frame().await.unwrap().unwrap().into_data().unwrap();
+            tokio::time::advance(Duration::from_secs(part.len() as u64) / 40_000).await;
+            assert_eq!(buffers.give_back(MIB), 0);
+        }
+        assert!(!body.is_end_stream());
+        let _unread = body.frame().await;
+        tokio::time::advance(PAUSE_MAX).await;
+        assert_eq!(buffers.give_back(MIB), MIB);
+        assert!(client.0.is_cancelled());
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,6 +14,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
+/// The bytes that the kernel takes beyond those in flight. Linux would take megabytes, and ask for
+/// more only after a third of them. A slow client would seem to read nothing for half a minute.
+#[cfg(target_os = "linux")]
+const KERNEL_UNSENT_BYTES_MAX: u32 = 128 << 10;
+
 /// A client's TCP connection.
 #[derive(Debug)]
 pub struct Connection {
@@ -36,6 +41,9 @@ impl LastSent {
 
 impl Connection {
     pub(super) fn new(stream: TcpStream) -> Self {
+        // The connection works without the option too.
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX);
         let last_sent = LastSent {
             start: Instant::now(),
             millis_after_start: AtomicU64::new(0),

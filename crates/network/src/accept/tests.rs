@@ -86,3 +86,16 @@ async fn a_stalled_connection_gives_way_to_its_own_address_and_one_that_is_in_us
     }
     assert!(!is_served(&mut stalled[0]).await);
 }
+
+#[tokio::test]
+async fn the_kernel_takes_little_more_of_a_response_than_the_client_has_received() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let _client = connect(listener.local_addr().unwrap(), 2).await;
+    let connection = Connection::new(listener.accept().await.unwrap().0);
+    connection.socket().writable().await.unwrap();
+    let mut taken = 0;
+    while let Ok(length) = connection.socket().try_write(&[0; 16 << 10]) {
+        taken += length;
+    }
+    assert!(taken < 1 << 20, "{taken}");
+}
