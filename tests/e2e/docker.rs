@@ -1,6 +1,7 @@
 //! Containers on Docker Engine.
 
 pub(crate) mod container_abuse;
+pub(crate) mod container_data;
 pub(crate) mod containers;
 pub(crate) mod engines;
 pub(crate) mod mixed_pods;
@@ -9,6 +10,7 @@ pub(crate) mod without_root;
 
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     container_abuse::TESTS,
+    container_data::TESTS,
     containers::TESTS,
     engines::TESTS,
     mixed_pods::TESTS,

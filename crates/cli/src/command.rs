@@ -39,6 +39,7 @@ mod snapshot;
 pub(crate) mod sql;
 mod status;
 mod token;
+mod unmounted;
 mod up;
 mod user;
 mod volume;

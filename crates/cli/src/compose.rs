@@ -21,7 +21,7 @@ pub(crate) mod project;
 mod tests;
 mod workload;
 
-use coracle::api::json::items;
+use coracle::api::json::{items, text};
 use serde_json::Value;
 
 /// The label that names an object's project.
@@ -35,6 +35,8 @@ pub(crate) const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
 pub(crate) const MANAGER: &str = "coracle-compose";
 /// The label by which a pinned service selects its node.
 pub(crate) const NODE_LABEL: &str = "kubernetes.io/hostname";
+/// The top-level key that lists the bind mounts to which others may write too.
+pub(crate) const SHARED_PATHS: &str = "x-shared-paths";
 
 /// Turns a name such as `My_App` into one that an object may have.
 pub(crate) fn object_name(name: &str) -> String {
@@ -49,4 +51,9 @@ pub(crate) fn pod_of(workload: &Value) -> &Value {
 pub(crate) fn host_paths(workload: &Value) -> impl Iterator<Item = &str> {
     let volumes = items(pod_of(workload), "volumes").iter();
     volumes.filter_map(|volume| volume["hostPath"]["path"].as_str())
+}
+
+fn mount_points(container: &Value) -> impl Iterator<Item = &str> {
+    let mounts = items(container, "volumeMounts").iter();
+    mounts.map(|mount| text(mount, "mountPath"))
 }

@@ -1,14 +1,15 @@
-//! Builds and names the images of this machine's Docker Engine.
+//! Builds and names the images of this machine's Docker Engine, and lists its containers.
 //!
 //! It runs the `docker` command, so that contexts, logins, BuildKit and `.dockerignore` work as the
 //! user knows them. Nothing is printed to stdout, which may carry a manifest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle::api::json::items;
+use coracle::api::json::{entries, items};
+use coracle::api::well_known::NAMESPACE_IMAGE_HOST;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -145,8 +146,17 @@ impl LocalImage {
     }
 
     pub(crate) async fn tag(&self, name: &str) -> Result<()> {
-        let id = self.0["Id"].as_str().context("the image has no ID")?;
-        output(&["tag", "--", id, name]).await.map(drop)
+        output(&["tag", "--", self.id()?, name]).await.map(drop)
+    }
+
+    pub(crate) fn id(&self) -> Result<&str> {
+        self.0["Id"].as_str().context("the image has no ID")
+    }
+
+    /// Returns the paths of the image's `VOLUME` instructions.
+    pub(crate) fn volumes(&self) -> Vec<String> {
+        let volumes = entries(&self.0["Config"], "Volumes");
+        volumes.map(|(path, _)| path.clone()).collect()
     }
 
     /// Returns the image's `HEALTHCHECK`, or null.
@@ -159,6 +169,50 @@ impl LocalImage {
 pub(crate) fn is_dockerfile(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     name.split('.').any(|part| FILE_NAMES.contains(&part))
+}
+
+/// Whether an image's name shows that only the cluster has it.
+pub(crate) fn is_in_no_registry(name: &str) -> bool {
+    let mut built_in = crate::BUILTIN_IMAGES.iter();
+    name.starts_with(NAMESPACE_IMAGE_HOST) || built_in.any(|(known, _)| *known == name)
+}
+
+/// Returns all containers, also the stopped ones, as `docker inspect` describes them.
+pub(crate) async fn containers() -> Result<Vec<Value>> {
+    let ids = container_ids().await?;
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let inspected = docker(&["container", "inspect"]).args(&ids).output().await;
+    let inspected = inspected.context(NO_COMMAND)?;
+    let found: Vec<Value> = serde_json::from_slice(&inspected.stdout).unwrap_or_default();
+    // The command fails for a container that has just been removed, but prints the others.
+    if found.len() < ids.len() {
+        let remaining = container_ids().await?;
+        let is_found = |id: &String| found.iter().any(|container| container["Id"] == *id);
+        ensure!(
+            ids.intersection(&remaining).all(is_found),
+            "`docker container inspect` failed: {}",
+            String::from_utf8_lossy(&inspected.stderr).trim()
+        );
+    }
+    Ok(found)
+}
+
+async fn container_ids() -> Result<BTreeSet<String>> {
+    let mut arguments = vec!["ps", "--all", "--quiet", "--no-trunc"];
+    // The others have never run or never will, and the Engine may list some that it cannot inspect.
+    arguments.extend([
+        "--filter=status=running",
+        "--filter=status=paused",
+        "--filter=status=restarting",
+        "--filter=status=exited",
+    ]);
+    let listed = output(&arguments).await?;
+    Ok(String::from_utf8_lossy(&listed)
+        .lines()
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Returns an image as an archive.

@@ -18,6 +18,7 @@ mod docker;
 mod failure;
 mod full_disk;
 mod help;
+mod image_volumes;
 mod kubeconfig;
 mod manifest;
 mod member_options;

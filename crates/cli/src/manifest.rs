@@ -14,6 +14,8 @@ use crate::compose::project::{Project, is_compose};
 use crate::connection::{self, Connection};
 use crate::terminal::print_line;
 
+pub(crate) const FINGERPRINT_DIGITS: usize = 12;
+
 /// The objects and images read from the manifests.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
@@ -152,9 +154,9 @@ pub(crate) async fn request(
     Ok(report)
 }
 
-/// Returns a hash of 12 hex digits for use in names.
+/// Returns a hash in hex digits for use in names.
 pub(crate) fn fingerprint(bytes: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(bytes))[..12].to_owned()
+    format!("{:x}", Sha256::digest(bytes))[..FINGERPRINT_DIGITS].to_owned()
 }
 
 #[cfg(test)]

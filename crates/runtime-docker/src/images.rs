@@ -277,6 +277,11 @@ fn info(image: &str, found: &ImageInspect, took: Option<u64>) -> ImageInfo {
         pull_millis: took.unwrap_or_default(),
         waited_millis: took.unwrap_or_default(),
         runtime: RuntimeKind::Container,
+        volumes: found
+            .config
+            .as_ref()
+            .and_then(|config| config.volumes.clone())
+            .unwrap_or_default(),
         user: found
             .config
             .as_ref()

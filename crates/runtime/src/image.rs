@@ -90,6 +90,9 @@ pub struct ImageInfo {
     /// The image's default user, such as `1000` or `web:web`. Empty means root.
     #[serde(default)]
     pub user: String,
+    /// The directories that the image declares with `VOLUME`.
+    #[serde(default)]
+    pub volumes: Vec<String>,
 }
 
 impl ImageInfo {
@@ -103,6 +106,7 @@ impl ImageInfo {
             waited_millis: 0,
             runtime: RuntimeKind::Wasm,
             user: String::new(),
+            volumes: Vec::new(),
         }
     }
 }

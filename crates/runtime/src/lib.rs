@@ -24,6 +24,7 @@ mod http_usage;
 mod image;
 mod image_access;
 mod image_name;
+pub mod image_volumes;
 mod key_value;
 mod open_error;
 mod open_port;

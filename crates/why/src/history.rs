@@ -137,6 +137,8 @@ pub(crate) fn changes(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Changes {
         .iter()
         .map(Event)
         .filter(|event| event.r#type() == "Warning")
+        // A healthy pod has this warning from its start.
+        .filter(|event| event.reason() != "UnmountedVolume")
         .filter_map(first_seen)
         .min();
     let ready = pod.status().ready();

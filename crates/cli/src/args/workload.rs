@@ -87,11 +87,11 @@ pub(crate) struct WorkloadOptions {
     /// Keep the files in this directory of the program on a PersistentVolumeClaim
     #[arg(long, value_name = "DIR")]
     pub(crate) volume: Option<String>,
-    /// The size that the claim requests. Defaults to the current size, or 1Gi
-    #[arg(long, value_name = "SIZE", value_parser = size, requires = "volume")]
+    /// The size that each claim requests. Defaults to the current size, or 1Gi
+    #[arg(long, value_name = "SIZE", value_parser = size)]
     pub(crate) volume_size: Option<String>,
     /// The StorageClass of a new claim. Defaults to the cluster's default
-    #[arg(long, value_name = "NAME", requires = "volume")]
+    #[arg(long, value_name = "NAME")]
     pub(crate) volume_class: Option<String>,
     #[command(flatten)]
     pub(crate) namespace: NamespaceOption,

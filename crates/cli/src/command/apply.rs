@@ -81,9 +81,11 @@ async fn send(
         }
     }
     let options = with_shared_options(options, files);
-    manifest::send(&connection, verb, &manifests.objects, &options)
-        .await
-        .map(drop)
+    let applied = manifest::send(&connection, verb, &manifests.objects, &options).await?;
+    if verb == Verb::Apply && !files.dry_run {
+        super::unmounted::warn_of_applied(&connection, &applied).await;
+    }
+    Ok(())
 }
 
 /// Adds the options that `apply` and `delete` share.

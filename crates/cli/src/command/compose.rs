@@ -4,6 +4,7 @@
 //! once its dependencies meet their conditions. Later restarts have no order.
 
 mod existing;
+mod writers;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,12 +19,15 @@ use tokio::time::Instant;
 use self::existing::{CLAIM, Existing, is_workload, name_of, service_of};
 use super::object::collection;
 use super::run::images::{Program, remove_unused};
-use super::{image, up};
+use super::{image, unmounted, up};
 use crate::compose::plan::{Plan, Service, State, Target};
 use crate::compose::project::Project;
-use crate::compose::{MANAGER, MANAGER_LABEL, PROJECT_LABEL, REVISION_LABEL, images, pod_of};
+use crate::compose::{
+    MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, REVISION_LABEL, images, pod_of,
+};
 use crate::connection::{Connection, encode};
 use crate::docker::LocalImage;
+use crate::image_volumes::check_none_is_left_out;
 use crate::manifest;
 use crate::terminal::{note, print_line};
 
@@ -134,10 +138,16 @@ impl<'a> Stack<'a> {
 
     /// Builds the images, and translates the project.
     pub(super) async fn prepare(&self) -> Result<Plan> {
+        let existing = Existing::read(self).await?;
+        let node = existing::node_on_this_machine(self.connection)
+            .await
+            .unwrap_or_default();
         let target = Target {
             namespace: self.namespace.clone(),
-            node: existing::node_on_this_machine(self.connection).await,
-            host_paths: Existing::read(self).await?.host_paths(),
+            node: node["metadata"]["labels"][NODE_LABEL]
+                .as_str()
+                .map(str::to_owned),
+            host_paths: existing.host_paths(),
             ..Target::default()
         };
         if !self.is_dry_run {
@@ -145,7 +155,10 @@ impl<'a> Stack<'a> {
             // Only administrators may list images. Without the list, a needless pull fails.
             let stored = image::stored(self.connection).await.unwrap_or_default();
             let wasm = stored.into_iter().filter(|image| image.runtime == "wasm");
-            images::fetch(&plan, &wasm.map(|image| image.name).collect()).await?;
+            let unseen = images::fetch(&plan, &wasm.map(|image| image.name).collect()).await?;
+            for service in unseen {
+                check_none_is_left_out(&service, existing.claims_outside(&plan))?;
+            }
         }
         translate(self.project, target).await
     }
@@ -154,6 +167,7 @@ impl<'a> Stack<'a> {
     pub(super) async fn roll_out(&self, plan: &Plan) -> Result<()> {
         let existing = Existing::read(self).await?;
         existing.check(plan)?;
+        writers::check(self, plan).await?;
         existing::check_ports_are_free(self, plan).await?;
         let missing = || plan.permanent.iter().filter(|object| !existing.has(object));
         let obsolete = existing.obsolete(plan);
@@ -182,6 +196,8 @@ impl<'a> Stack<'a> {
                 self.await_state(service, service.settled).await?;
             }
         }
+        let workloads: Vec<&str> = plan.services.iter().map(|service| &*service.name).collect();
+        unmounted::warn(self.connection, &self.namespace, &workloads).await;
         self.remove_leftovers(&existing).await?;
         self.print_addresses(plan).await
     }

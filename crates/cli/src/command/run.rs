@@ -4,6 +4,7 @@
 pub(super) mod images;
 mod job;
 mod objects;
+mod volumes;
 pub(super) mod workload;
 
 use std::ffi::OsString;
@@ -14,6 +15,7 @@ use anyhow::{Result, bail};
 use coracle::api::well_known::NAMESPACE_IMAGE_HOST;
 
 use self::images::Program;
+use self::volumes::ImageVolumes;
 use self::workload::{Existing, Manager, Workload};
 use crate::args::{ClusterSelector, Run};
 use crate::background;
@@ -40,13 +42,15 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
     };
     let namespace = run.workload.namespace.resolve(&run.selector)?;
     let mut workload = Workload::new(&run.workload, &namespace, Manager::Run, default_name)?;
+    workload.is_job = run.job;
     if let Some(output) = run.output {
         let mut image = run.source.clone();
         if let Some(program) = &program {
             image = workload.prepare(program).await?;
         } else if let Some(local) = LocalImage::find(&image).await {
-            workload.take_port_of(&local)?;
+            workload.adapt_to(&local).await?;
         }
+        workload.check_claims(&Existing::default())?;
         let objects = if run.job {
             workload.job_objects(&image, &Existing::default())
         } else {
@@ -92,6 +96,7 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
             "{name} is not ready, and the cluster keeps trying; run the command again with other options, or: {removal}"
         );
     }
+    super::unmounted::warn(&connection, &namespace, &[name]).await;
     workload
         .print_addresses(&connection, connection.host())
         .await?;
@@ -118,15 +123,18 @@ async fn look_up(
         if let Some(built) = local.take_if(|image| image.is_built_here()) {
             return Ok(Some(Program::of_image(name, built)));
         }
-        if local.is_none() && record.is_none() && workload.lacks_port() {
-            note(&format!(
-                "Looking for the port that {name} exposes; --port skips this."
-            ));
+        let is_imported = record
+            .as_ref()
+            .is_some_and(|record| !record.nodes.is_empty());
+        if local.is_none() && !is_imported && !workload.is_job && !docker::is_in_no_registry(name) {
+            note(&format!("Looking for the ports and volumes of {name}."));
             local = LocalImage::pull(name).await;
         }
         if let Some(image) = &local {
-            workload.take_port_of(image)?;
+            workload.adapt_to(image).await?;
         }
+    } else {
+        workload.image_volumes = Some(ImageVolumes::default());
     }
     let imported = record.filter(|record| !record.nodes.is_empty());
     workload.digest = imported.map(|record| record.digest);

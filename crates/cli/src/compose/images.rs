@@ -1,19 +1,18 @@
 //! Builds a project's images, and looks up what Docker would take from an image but a pod must be
-//! told: the number of a user, the health check, and the directories that fill new volumes.
+//! told: the number of a user, the health check, its volumes, and the files that fill them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use anyhow::{Context as _, Result};
+use coracle::cli::unmounted_volumes;
 use serde_json::Value;
 
 use super::plan::Plan;
+use super::{mount_points, pod_of};
 use crate::docker::{self, Build, LocalImage};
+use crate::image_volumes::find_directories;
 use crate::terminal::note;
-
-/// Prints those of its arguments that are directories, if the image has the tools to copy them.
-const FIND_DIRECTORIES: &str = r#"for tool in ls cp rm; do command -v $tool >/dev/null || exit 1; done
-for path; do [ ! -d "$path" ] || echo "$path"; done"#;
 
 /// A service's image, and what the translation needs to know about it.
 #[derive(Debug, Default)]
@@ -40,6 +39,8 @@ pub(crate) struct Image {
     pub(super) user: Option<User>,
     /// The `HEALTHCHECK` in the format of Docker Engine, or null.
     pub(super) health_check: Value,
+    /// The paths of its `VOLUME` instructions.
+    pub(super) volumes: Vec<String>,
     /// The mount points that exist in the image. `None` if they cannot be copied.
     pub(super) directories: Option<BTreeSet<String>>,
 }
@@ -84,28 +85,33 @@ pub(crate) fn repository(namespace: &str, service: &str) -> String {
     format!("coracle.local/{namespace}/{service}")
 }
 
-/// Builds the images, and pulls those that must be inspected. No registry has the `imported` ones.
-pub(crate) async fn fetch(plan: &Plan, imported: &BTreeSet<String>) -> Result<()> {
+/// Builds or pulls the images, except for the `imported` WebAssembly. Returns the services whose
+/// images this machine still lacks, and which may therefore have unknown volumes.
+pub(crate) async fn fetch(plan: &Plan, imported: &BTreeSet<String>) -> Result<Vec<String>> {
     for service in &plan.services {
         let built = build(&service.image).await;
         built.with_context(|| format!("cannot build the image of {}", service.name))?;
     }
-    for request in plan.services.iter().map(|service| &service.image) {
+    let mut unseen = Vec::new();
+    for service in &plan.services {
+        let request = &service.image;
         let name = &request.name;
-        let is_needed =
-            request.user.is_some() || request.needs_health_check || !request.directories.is_empty();
-        let can_pull = request.may_pull && !request.is_wasm && !imported.contains(name);
-        if is_needed && can_pull && LocalImage::find(name).await.is_none() {
-            note(&format!("Pulling {name}."));
-            // The nodes may still get it: it could be WebAssembly, or they may have a mirror.
-            if LocalImage::pull(name).await.is_none() {
-                note(&format!(
-                    "Docker cannot pull {name}, so it is left to the nodes."
-                ));
-            }
+        if request.is_wasm || imported.contains(name) || LocalImage::find(name).await.is_some() {
+            continue;
         }
+        if request.may_pull && !docker::is_in_no_registry(name) {
+            note(&format!("Pulling {name}."));
+            if LocalImage::pull(name).await.is_some() {
+                continue;
+            }
+            // The nodes may still get it: it could be WebAssembly, or they may have a mirror.
+            note(&format!(
+                "Docker cannot pull {name}, so it is left to the nodes. Only the volumes that the file lists get claims."
+            ));
+        }
+        unseen.push(service.name.clone());
     }
-    Ok(())
+    Ok(unseen)
 }
 
 async fn build(request: &Request) -> Result<()> {
@@ -141,9 +147,11 @@ pub(crate) async fn inspect(plan: &Plan, namespace: &str) -> Result<BTreeMap<Str
         if let Some(user) = &request.user {
             image.user = find_user(&request.name, user).await?;
         }
-        if !request.directories.is_empty() {
-            image.directories = find_directories(request).await;
-        }
+        image.volumes = local.volumes();
+        let container = &pod_of(&service.workload)["containers"][0];
+        let mut paths = unmounted_volumes(&image.volumes, mount_points(container));
+        paths.extend_from_slice(&request.directories);
+        image.directories = find_directories(&request.name, &paths).await;
     }
     Ok(images)
 }
@@ -164,23 +172,4 @@ async fn find_user(image: &str, user: &str) -> Result<Option<User>> {
     }
     docker::output(&["rm", "--volumes", &container]).await?;
     Ok(User::resolve(user, &tables[0], &tables[1]))
-}
-
-async fn find_directories(request: &Request) -> Option<BTreeSet<String>> {
-    let mut arguments = vec![
-        "run",
-        "--rm",
-        "--network=none",
-        "--user=0",
-        "--entrypoint=/bin/sh",
-    ];
-    arguments.extend(["--", &request.name, "-c", FIND_DIRECTORIES, "sh"]);
-    arguments.extend(request.directories.iter().map(String::as_str));
-    let found = docker::output(&arguments).await.ok()?;
-    Some(
-        String::from_utf8_lossy(&found)
-            .lines()
-            .map(str::to_owned)
-            .collect(),
-    )
 }

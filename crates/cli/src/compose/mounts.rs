@@ -10,13 +10,14 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use coracle::api::json::{include, items, push, set, text};
-use coracle::api::workload::pod::escape_references;
+use coracle::api::json::{include, push, set, text};
+use coracle::cli::unmounted_volumes;
 use serde_json::{Value, json};
 
 use super::key::Key;
 use super::pod::Draft;
-use super::{SERVICE_LABEL, object_name};
+use super::{SERVICE_LABEL, mount_points, object_name, workload};
+use crate::image_volumes::{claim_name, fill};
 use crate::manifest::fingerprint;
 
 /// Docker's volumes have no size, and a claim's is not reserved, so this one is generous.
@@ -27,12 +28,6 @@ const FILES_BYTES_MAX: usize = 1 << 20;
 const LIVE_DIRECTORIES: [&str; 6] = ["/proc", "/sys", "/dev", "/run", "/var/run", "/var/log"];
 /// The name of the volume with a service's files.
 const FILES: &str = "files";
-/// Where the init container mounts the volume that it fills.
-const FILLED: &str = "/.volume";
-/// Copies the image's directory `$1` into the volume `$2` if that is empty, as Docker does. The
-/// marker makes the next start repeat an interrupted copy.
-const FILL: &str = r#"entries=$(ls -A "$2"); marker=$2/.coracle-copying
-if [ -z "$entries" ] || [ -e "$marker" ]; then : >"$marker"; cp -a "$1/." "$2"; rm -f "$marker"; fi"#;
 
 /// A file that every pod of a service gets.
 struct CopiedFile {
@@ -78,6 +73,7 @@ pub(super) fn translate(draft: &mut Draft<'_>) {
     }
     add_files(draft, &files);
     temporary_directories(draft);
+    volumes_of_image(draft);
 }
 
 fn mount_point(mount: &Key<'_>) -> Value {
@@ -102,7 +98,7 @@ fn add(draft: &mut Draft<'_>, mut point: Value, mut volume: Value) -> String {
 fn volume<'a>(draft: &mut Draft<'a>, mount: &Key<'a>) {
     let target = mount.get("target").text().unwrap_or_default();
     let mut is_external = false;
-    let mut volume = format!("{}-{}", draft.name, fingerprint(target.as_bytes()));
+    let mut volume = claim_name(&draft.name, target);
     if let Some(source) = mount.get("source").text() {
         let definition = draft.root.get("volumes").get(source);
         definition.get("driver").accept_if(&["local"]);
@@ -112,6 +108,8 @@ fn volume<'a>(draft: &mut Draft<'a>, mount: &Key<'a>) {
             .text()
             .unwrap_or(source)
             .clone_into(&mut volume);
+    } else if !mount.get("read_only").is_true() {
+        check_has_one_pod(draft, target);
     }
     // The namespace takes the place of Compose's prefix.
     let prefix = format!("{}_", text(draft.root.raw, "name"));
@@ -134,23 +132,56 @@ fn volume<'a>(draft: &mut Draft<'a>, mount: &Key<'a>) {
     }
     draft.request.directories.push(target.to_owned());
     match draft.image.and_then(|image| image.directories.as_ref()) {
-        Some(directories) if directories.contains(target) => fill(draft, &name, target),
+        Some(directories) if directories.contains(target) => {
+fill(&mut draft.pod, &draft.container, &name, target);
+},
         Some(_) => {}
         None => mount.note("a new volume starts empty, because copying the image's files needs the image on this machine and a shell in it; add `:nocopy` to confirm that"),
     }
 }
 
-fn fill(draft: &mut Draft<'_>, volume: &str, directory: &str) {
-    let container = json!({
-        "name": format!("fill-volume-{}", items(&draft.pod, "initContainers").len()),
-        "image": draft.container["image"],
-        "imagePullPolicy": draft.container["imagePullPolicy"],
-        "command": ["/bin/sh", "-ec", escape_references(FILL), "sh", escape_references(directory), FILLED],
-        // Only root can keep the owners of the files.
-        "securityContext": {"runAsUser": 0},
-        "volumeMounts": [{"name": volume, "mountPath": FILLED}],
-    });
-    push(&mut draft.pod, "initContainers", container);
+/// Treats each `VOLUME` that the file does not mount as an anonymous volume, as Docker does.
+fn volumes_of_image(draft: &mut Draft<'_>) {
+    let Some(image) = draft.image else {
+        return;
+    };
+    let key = draft.key.get("image");
+    for target in unmounted_volumes(&image.volumes, mount_points(&draft.container)) {
+        check_has_one_pod(draft, &target);
+        let claim = claim_name(&draft.name, &target);
+        key.note(format!(
+            "the claim {claim} keeps the image's volume {target}"
+        ));
+        let source = json!({"persistentVolumeClaim": {"claimName": claim}});
+        let name = add(draft, json!({"mountPath": target}), source);
+        draft
+            .claims
+            .entry(claim.clone())
+            .or_default()
+            .volumes
+            .insert(claim);
+        draft.is_exclusive = true;
+        if image.directories.is_some() {
+            fill(&mut draft.pod, &draft.container, &name, &target);
+        } else {
+            key.note(
+                "a new volume starts empty, because copying the image's files needs a shell in it",
+            );
+        }
+    }
+}
+
+/// Docker gives each container its own anonymous volumes, but the pods of a workload share claims.
+fn check_has_one_pod(draft: &Draft<'_>, target: &str) {
+    let deploy = &draft.key.raw["deploy"];
+    if workload::replicas(&draft.key) > Some(1)
+        || deploy["mode"] == "global"
+        || deploy["update_config"]["order"] == "start-first"
+    {
+        draft.key.get("deploy").refuse(format!(
+            "several pods would write to the same volume at {target}; mount a named volume there if they may share it, or a `tmpfs` if its files are temporary"
+        ));
+    }
 }
 
 pub(super) fn claim_object(draft: &Draft<'_>, name: &str) -> Value {

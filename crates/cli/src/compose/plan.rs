@@ -11,7 +11,7 @@ use super::images::{Image, Request};
 use super::key::{Key, Remark};
 use super::pod::Draft;
 use super::project::Project;
-use super::{mounts, network, pod, workload};
+use super::{SHARED_PATHS, mounts, network, pod, workload};
 use crate::docker::Build;
 
 /// What the translation needs to know besides the project.
@@ -33,6 +33,8 @@ pub(crate) struct Plan {
     pub(crate) permanent: Vec<Value>,
     /// The claims of `external` volumes.
     pub(crate) external_claims: BTreeSet<String>,
+    /// The machine's paths to which others may write too. They may be relative to the project.
+    pub(crate) shared_paths: Vec<String>,
     /// Each service comes after those that it depends on.
     pub(crate) services: Vec<Service>,
     /// What works differently than under Docker Compose, with the line of each key.
@@ -90,6 +92,7 @@ impl Plan {
                 key.accept();
             }
         }
+        let shared_paths = shared_paths(&root.get(SHARED_PATHS));
         let mut drafts = Vec::new();
         for key in in_dependency_order(&root.get("services")) {
             let mut draft = Draft::new(project, target, root.clone(), key);
@@ -132,6 +135,7 @@ impl Plan {
         Ok(Self {
             permanent,
             external_claims,
+            shared_paths,
             services,
             notes: findings.notes.iter().map(line).collect(),
         })
@@ -147,6 +151,14 @@ impl Plan {
         let services = self.services.iter();
         services.filter_map(|service| service.image.build.as_ref())
     }
+}
+
+fn shared_paths(key: &Key<'_>) -> Vec<String> {
+    let paths = serde_json::from_value(key.raw.clone());
+    if key.is_set() && paths.is_err() {
+        key.refuse("must be a list of paths");
+    }
+    paths.unwrap_or_default()
 }
 
 fn in_dependency_order<'a>(services: &Key<'a>) -> Vec<Key<'a>> {

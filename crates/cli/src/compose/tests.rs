@@ -253,6 +253,7 @@ fn the_image_supplies_the_user_the_health_check_and_the_files_of_a_volume() {
     let mut home = Home::new();
     let image = Image {
         pinned: None,
+        volumes: Vec::new(),
         user: User::resolve("www:staff", "www:x:33:33::/:", "staff:x:50:"),
         health_check: json!({"Test": ["CMD-SHELL", "check"], "Interval": 7_000_000_000_u64}),
         directories: Some(BTreeSet::from(["/data".into()])),
@@ -279,6 +280,45 @@ fn the_image_supplies_the_user_the_health_check_and_the_files_of_a_volume() {
         home.refusals("services: {web: {user: www}}")
             .contains("use numbers")
     );
+}
+
+fn home_with_image_volumes(paths: &[&str]) -> Home {
+    let mut home = Home::new();
+    let image = Image {
+        volumes: paths.iter().map(ToString::to_string).collect(),
+        ..Image::default()
+    };
+    home.target.images.insert("web".into(), image);
+    home
+}
+
+#[test]
+fn a_volume_of_the_image_is_an_anonymous_volume() {
+    let implicit = home_with_image_volumes(&["data/"]).web("");
+    let listed = Home::new().web("volumes: [{type: volume, target: /data}]");
+    assert_eq!(implicit.permanent, listed.permanent);
+    assert_eq!(implicit.services[0].workload, listed.services[0].workload);
+}
+
+#[test]
+fn a_mounted_or_transient_volume_of_the_image_gets_no_claim() {
+    let plan = home_with_image_volumes(&["/data", "/tmp", "/run/db"]).web("tmpfs: [/data/]");
+    assert_eq!(plan.permanent.len(), 1);
+}
+
+#[test]
+fn several_pods_never_share_a_volume_that_has_no_name() {
+    for deploy in [
+        "replicas: 2",
+        "mode: global",
+        "update_config: {order: start-first}",
+    ] {
+        for volume in ["", "{type: volume, target: /data}"] {
+            let model = format!("services: {{web: {{deploy: {{{deploy}}}, volumes: [{volume}]}}}}");
+            let refusals = home_with_image_volumes(&["/data"]).refusals(&model);
+            assert!(refusals.contains("the same volume at /data"), "{refusals}");
+        }
+    }
 }
 
 #[test]

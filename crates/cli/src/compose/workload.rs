@@ -157,7 +157,7 @@ fn restart(draft: &Draft<'_>) -> Restart {
     Restart::Always
 }
 
-fn replicas(service: &Key<'_>) -> Option<u32> {
+pub(super) fn replicas(service: &Key<'_>) -> Option<u32> {
     let scale = service.get("scale").number();
     service.get("deploy").get("replicas").number().or(scale)
 }

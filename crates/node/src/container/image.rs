@@ -6,9 +6,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_api::events::EventType;
+use coracle_api::typed::VolumeMount;
 use coracle_base::Instant;
+use coracle_runtime::image_volumes::{UNMOUNTED_VOLUME, unmounted_volumes};
 use coracle_runtime::{
-    ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind, canonical_image_name,
+    ImageError, ImageInfo, PullId, PullPolicy, RunMode, RuntimeKind, canonical_image_name,
 };
 
 use super::{Container, Step};
@@ -146,6 +148,7 @@ impl Container {
                 self.image_user.clone_from(&info.user);
                 self.runtime = self.only.or(Some(info.runtime));
                 self.report_pulled(pod, info, context);
+                self.report_unmounted_volumes(pod, info, context);
                 match address {
                     Some(address) => self.create(pod, address, context),
                     None => self.step = Step::Pulled,
@@ -185,6 +188,32 @@ impl Container {
             )
         };
         self.event(pod, context, EventType::Normal, reasons::PULLED, message);
+    }
+
+    fn report_unmounted_volumes(
+        &mut self,
+        pod: &PodView,
+        info: &ImageInfo,
+        context: &mut Context<'_>,
+    ) {
+        // Init containers and Jobs often use a database's image only for its tools.
+        if info.volumes.is_empty()
+            || self.role.run_mode(pod.restart_policy()) != RunMode::LongRunning
+        {
+            return;
+        }
+        let spec = self.spec.fields();
+        let mounted = spec.volume_mounts().map(VolumeMount::mount_path);
+        let unmounted = unmounted_volumes(&info.volumes, mounted);
+        if unmounted.is_empty() {
+            return;
+        }
+        let message = format!(
+            "Every restart deletes the files in a VOLUME of the image {:?}. Mount a claim, or an \
+             emptyDir for temporary files, at exactly these paths: {unmounted:?}",
+            self.image()
+        );
+        self.warn(pod, UNMOUNTED_VOLUME, message, context);
     }
 
     fn pull_failed(&mut self, pod: &PodView, error: &ImageError, context: &mut Context<'_>) {

@@ -65,6 +65,14 @@ impl<'a> Existing<'a> {
         self.own().flat_map(host_paths).map(str::to_owned).collect()
     }
 
+    /// Returns the names of the claims that a plan does not mount.
+    pub(super) fn claims_outside(&self, plan: &Plan) -> impl Iterator<Item = &str> {
+        let claims = self.objects.iter().filter(|object| object["kind"] == CLAIM);
+        claims
+            .filter(|claim| !plan.permanent.iter().any(|planned| is_same(claim, planned)))
+            .map(name_of)
+    }
+
     /// Fails if the plan would take over others' objects, or separate a service from its data.
     pub(super) fn check(&self, plan: &Plan) -> Result<()> {
         // A claim that belongs to no project was prepared for this one.
@@ -170,8 +178,8 @@ fn published_ports(service: &Value) -> BTreeSet<String> {
     items(spec, "ports").iter().map(describe).collect()
 }
 
-/// Returns the `kubernetes.io/hostname` of the node that sees this machine's files.
-pub(super) async fn node_on_this_machine(connection: &Connection) -> Option<String> {
+/// Returns the node that sees this machine's files.
+pub(super) async fn node_on_this_machine(connection: &Connection) -> Option<Value> {
     let names = coracle_os::machine::names();
     let nodes = connection.get("/api/v1/nodes").await.ok()?;
     // Cloned disks share a machine ID, and only Linux has a boot ID.
@@ -181,12 +189,10 @@ pub(super) async fn node_on_this_machine(connection: &Connection) -> Option<Stri
     };
     let here = items(&nodes, "items").iter().filter(is_here);
     let node = here.min_by_key(|node| !name_of(node).eq_ignore_ascii_case(&names.host))?;
-    node["metadata"]["labels"][NODE_LABEL]
-        .as_str()
-        .map(str::to_owned)
+    Some(node.clone())
 }
 
-fn belongs_to(object: &Value, project: &Project) -> bool {
+pub(super) fn belongs_to(object: &Value, project: &Project) -> bool {
     let labels = &object["metadata"]["labels"];
     labels[MANAGER_LABEL] == MANAGER && labels[PROJECT_LABEL] == project.name()
 }

@@ -25,9 +25,10 @@ pub(super) async fn run(
 ) -> Result<()> {
     let namespace = workload.namespace;
     let existing = workload.existing(connection).await?;
+    workload.check_claims(&existing)?;
     let mut objects = workload.job_objects(image, &existing);
     workload.check_is_ours(&objects, &existing)?;
-    objects.retain(|object| object["kind"] != CLAIM || existing.get(CLAIM).is_null());
+    objects.retain(|object| object["kind"] != CLAIM || existing.find(object).is_null());
     if let Some(program) = program {
         program.import(connection, image).await?;
         if let Some(warning) = image::missing_imports(connection, image).await {

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::images::is_in;
 use super::workload::{CLAIM, Existing, MANAGED_BY, Manager, Workload};
+use crate::image_volumes::fill;
 
 /// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its
 /// compiled code.
@@ -18,7 +19,7 @@ const JOB_TTL_SECONDS: u32 = 3600;
 impl Workload<'_> {
     /// Returns the objects that serve an image.
     pub(super) fn objects(&self, image: &str, existing: &Existing) -> Vec<Value> {
-        let mut objects: Vec<Value> = self.claim(existing).into_iter().collect();
+        let mut objects = self.claims(existing);
         objects.push(self.deployment(image, existing));
         if !self.options.no_service {
             objects.push(self.service());
@@ -29,18 +30,18 @@ impl Workload<'_> {
 
     /// Returns the objects that run an image once. The Job comes last.
     pub(super) fn job_objects(&self, image: &str, existing: &Existing) -> Vec<Value> {
-        let mut pod = self.pod_spec(image);
+        let mut pod = self.pod_spec(image, existing);
         pod["restartPolicy"] = "Never".into();
         // The pod has no `app` label, so that a Service with the same name does not select it.
         let spec = json!({"backoffLimit": 0, "ttlSecondsAfterFinished": JOB_TTL_SECONDS, "template": {"spec": pod}});
-        let mut objects: Vec<Value> = self.claim(existing).into_iter().collect();
+        let mut objects = self.claims(existing);
         objects.push(self.object("batch/v1", "Job", spec));
         objects
     }
 
     fn deployment(&self, image: &str, existing: &Existing) -> Value {
         let options = self.options;
-        let mut pod = self.pod_spec(image);
+        let mut pod = self.pod_spec(image, existing);
         if !options.no_service {
             let container = &mut pod["containers"][0];
             container["ports"] = json!([{"name": "main", "containerPort": self.port}]);
@@ -53,12 +54,12 @@ impl Workload<'_> {
             }
         }
         // Leaving the field out would reset it to 1, because this command owns it.
-        let current = existing.get("Deployment")["spec"]["replicas"].as_u64();
-        let replicas = options.replicas.map(u64::from).or(current).unwrap_or(1);
+        let replicas = self.replicas(existing);
         // Two versions must not write the same files. Without a volume, no pod goes before its
         // replacement is ready. Both values of `rollingUpdate` are set because a default would
         // remain after a change to `Recreate`, which forbids it.
-        let strategy = if options.volume.is_some() {
+        let has_claims = !self.claim_mounts(existing).is_empty();
+        let strategy = if has_claims {
             json!({"type": "Recreate"})
         } else {
             json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": "25%", "maxUnavailable": 0}})
@@ -79,6 +80,15 @@ impl Workload<'_> {
             };
         }
         self.object("apps/v1", "Deployment", spec)
+    }
+
+    pub(super) fn replicas(&self, existing: &Existing) -> u64 {
+        let current = existing.get("Deployment")["spec"]["replicas"].as_u64();
+        self.options
+            .replicas
+            .map(u64::from)
+            .or(current)
+            .unwrap_or(1)
     }
 
     fn service(&self) -> Value {
@@ -105,11 +115,17 @@ impl Workload<'_> {
         self.object("networking.k8s.io/v1", "Ingress", spec)
     }
 
+    fn claims(&self, existing: &Existing) -> Vec<Value> {
+        let mounts = self.claim_mounts(existing).into_iter();
+        mounts
+            .map(|mount| self.claim(&mount.claim, existing))
+            .collect()
+    }
+
     /// A claim can neither shrink nor change its class, so both default to what it has.
-    fn claim(&self, existing: &Existing) -> Option<Value> {
+    fn claim(&self, name: &str, existing: &Existing) -> Value {
         let options = self.options;
-        options.volume.as_ref()?;
-        let current = &existing.get(CLAIM)["spec"];
+        let current = &existing.claim(name)["spec"];
         let current_size = current["resources"]["requests"]["storage"].as_str();
         let size = options.volume_size.as_deref().or(current_size);
         let requests = json!({"storage": size.unwrap_or(VOLUME_SIZE)});
@@ -119,10 +135,12 @@ impl Workload<'_> {
         if let Some(class) = options.volume_class.as_deref().or(current_class) {
             spec["storageClassName"] = class.into();
         }
-        Some(self.object("v1", CLAIM, spec))
+        let mut claim = self.object("v1", CLAIM, spec);
+        claim["metadata"]["name"] = name.into();
+        claim
     }
 
-    fn pod_spec(&self, image: &str) -> Value {
+    fn pod_spec(&self, image: &str, existing: &Existing) -> Value {
         let options = self.options;
         let mut sources = Vec::new();
         let mut mounts = Vec::new();
@@ -136,15 +154,23 @@ impl Workload<'_> {
             mounts.push(json!({"name": name, "mountPath": directory, "readOnly": true}));
             volumes.push(json!({"name": name, "secret": {"secretName": secret}}));
         }
-        if let Some(directory) = &options.volume {
-            mounts.push(json!({"name": "data", "mountPath": directory}));
-            volumes
-                .push(json!({"name": "data", "persistentVolumeClaim": {"claimName": self.name}}));
-        }
 
         let mut container = json!({"name": self.name, "image": image});
         if is_in(&self.repository(), image) {
             container["imagePullPolicy"] = "Never".into();
+        }
+        let mut pod = json!({});
+        for (index, mount) in self.claim_mounts(existing).iter().enumerate() {
+            let name = match index {
+                0 => "data".to_owned(),
+                _ => format!("data-{index}"),
+            };
+            mounts.push(json!({"name": name, "mountPath": mount.directory}));
+            volumes
+                .push(json!({"name": name, "persistentVolumeClaim": {"claimName": mount.claim}}));
+            if mount.is_filled {
+                fill(&mut pod, &container, &name, &mount.directory);
+            }
         }
         if let Some(memory) = &options.memory {
             container["resources"] = json!({"limits": {"memory": memory}});
@@ -163,7 +189,7 @@ impl Workload<'_> {
         set_list(&mut container, "env", &variables);
         set_list(&mut container, "envFrom", &sources);
         set_list(&mut container, "volumeMounts", &mounts);
-        let mut pod = json!({"containers": [container]});
+        pod["containers"] = json!([container]);
         set_list(&mut pod, "volumes", &volumes);
         pod
     }

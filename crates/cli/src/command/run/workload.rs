@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use coracle::api::json::{items, text};
 use coracle::api::name::dns_1035_label;
 use coracle::api::well_known::DEV_IMAGE_HOST;
 use coracle::cli::Verb;
@@ -13,11 +14,13 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::images::{self, Program};
+use super::volumes::{ClaimMount, ImageVolumes};
 use crate::args::WorkloadOptions;
 use crate::command::object::{Object, collection};
 use crate::command::{image, up, why};
 use crate::connection::{Connection, encode};
 use crate::docker::LocalImage;
+use crate::image_volumes::is_claim_of;
 use crate::manifest;
 use crate::terminal::{note, print_line};
 
@@ -70,21 +73,54 @@ impl Manager {
 
 /// The objects that have a program's name, whoever has created them.
 #[derive(Debug, Default)]
-pub(crate) struct Existing(BTreeMap<&'static str, Value>);
+pub(crate) struct Existing {
+    by_kind: BTreeMap<&'static str, Value>,
+    /// The claims by name, including those for the volumes of an image.
+    pub(super) claims: BTreeMap<String, Value>,
+}
 
 impl Existing {
     pub(crate) async fn read(connection: &Connection, namespace: &str, name: &str) -> Result<Self> {
         let mut objects = BTreeMap::new();
-        for kind in KINDS.into_iter().chain([CLAIM]) {
+        for kind in KINDS {
             let found = Object::new(kind, namespace, name)?.find(connection).await?;
             objects.extend(found.map(|object| (kind, object)));
         }
-        Ok(Self(objects))
+        let mut claims = BTreeMap::new();
+        let listed = connection.get(&collection(CLAIM, namespace)?).await?;
+        for claim in items(&listed, "items") {
+            let claim_name = text(&claim["metadata"], "name");
+            if claim_name == name || is_claim_of(name, claim_name) {
+                claims.insert(claim_name.to_owned(), claim.clone());
+            }
+        }
+        Ok(Self {
+            by_kind: objects,
+            claims,
+        })
+    }
+
+    /// Returns the object that a planned one would replace, or null.
+    pub(super) fn find(&self, planned: &Value) -> &Value {
+        match text(planned, "kind") {
+            CLAIM => self.claim(text(&planned["metadata"], "name")),
+            kind => self.get(kind),
+        }
+    }
+
+    /// Returns a claim, or null.
+    pub(super) fn claim(&self, name: &str) -> &Value {
+        self.claims.get(name).unwrap_or(&Value::Null)
+    }
+
+    pub(super) fn claims_outside(&self, mounts: &[ClaimMount]) -> impl Iterator<Item = &str> {
+        let names = self.claims.keys().map(String::as_str);
+        names.filter(|name| mounts.iter().all(|mount| mount.claim != *name))
     }
 
     /// Returns the object of a kind, or null.
     pub(super) fn get(&self, kind: &str) -> &Value {
-        self.0.get(kind).unwrap_or(&Value::Null)
+        self.by_kind.get(kind).unwrap_or(&Value::Null)
     }
 
     /// Returns the command that has created any of the objects, not counting the claim.
@@ -125,7 +161,7 @@ impl Identity<'_> {
     ) -> Result<()> {
         let kinds = existing.kinds_of(self.manager);
         self.delete_kinds(connection, &kinds, options).await?;
-        self.note_claim(connection, existing);
+        self.note_claims(connection, existing, &[]);
         Ok(())
     }
 
@@ -156,12 +192,12 @@ impl Identity<'_> {
         Ok(())
     }
 
-    /// Tells the user about a claim that the program no longer mounts.
-    fn note_claim(self, connection: &Connection, existing: &Existing) {
-        if Manager::of(existing.get(CLAIM)) == Some(self.manager) {
+    /// Tells the user about the claims that the program no longer mounts.
+    fn note_claims(self, connection: &Connection, existing: &Existing, mounts: &[ClaimMount]) {
+        let is_ours = |claim: &&str| Manager::of(existing.claim(claim)) == Some(self.manager);
+        for claim in existing.claims_outside(mounts).filter(is_ours) {
             note(&format!(
-                "The claim {0} keeps its files. Delete them with: coracle delete pvc/{0}{1}",
-                self.name,
+                "The claim {claim} keeps its files. Delete them with: coracle delete pvc/{claim}{}",
                 connection.namespace_flag(self.namespace)
             ));
         }
@@ -180,6 +216,9 @@ pub(crate) struct Workload<'a> {
     /// The port that the program listens on.
     pub(super) port: u16,
     pub(super) is_built_container: bool,
+    pub(super) is_job: bool,
+    /// `None` if this machine has not seen the image.
+    pub(super) image_volumes: Option<ImageVolumes>,
     /// The digest of an imported image, whose name stays the same when it is imported again.
     pub(super) digest: Option<String>,
 }
@@ -205,6 +244,8 @@ impl<'a> Workload<'a> {
             node_port: None,
             port: options.port.unwrap_or(PORT),
             is_built_container: false,
+            is_job: false,
+            image_volumes: None,
             digest: None,
         })
     }
@@ -225,21 +266,19 @@ impl<'a> Workload<'a> {
     pub(crate) async fn prepare(&mut self, program: &Program) -> Result<String> {
         if let Some(image) = program.container() {
             self.is_built_container = true;
-            self.take_port_of(image)?;
+            self.adapt_to(image).await?;
+        } else {
+            self.image_volumes = Some(ImageVolumes::default());
         }
         program.pin(&self.repository()).await
     }
 
-    /// Whether the workload needs a port, and the user has named none.
-    pub(super) fn lacks_port(&self) -> bool {
-        self.options.port.is_none() && !self.options.no_service
-    }
-
-    pub(super) fn take_port_of(&mut self, image: &LocalImage) -> Result<()> {
-        if self.lacks_port() {
+    /// Takes from an image the port and the volumes that the user has not named.
+    pub(super) async fn adapt_to(&mut self, image: &LocalImage) -> Result<()> {
+        if self.options.port.is_none() && !self.options.no_service {
             self.port = main_port(&image.exposed_ports())?;
         }
-        Ok(())
+        self.take_volumes_of(image).await
     }
 
     pub(crate) async fn existing(&self, connection: &Connection) -> Result<Existing> {
@@ -248,13 +287,13 @@ impl<'a> Workload<'a> {
 
     /// Fails if one of `objects` would replace an object that this command did not create.
     pub(super) fn check_is_ours(&self, objects: &[Value], existing: &Existing) -> Result<()> {
-        for kind in objects.iter().filter_map(|object| object["kind"].as_str()) {
-            let found = existing.get(kind);
+        for object in objects {
+            let found = existing.find(object);
             if !found.is_null() && Manager::of(found) != Some(self.manager) {
                 bail!(
                     "{}/{} exists, and `{}` did not create it; choose another --name",
-                    kind.to_lowercase(),
-                    self.name,
+                    text(object, "kind").to_lowercase(),
+                    text(&object["metadata"], "name"),
                     self.manager.label().replace('-', " ")
                 );
             }
@@ -272,6 +311,7 @@ impl<'a> Workload<'a> {
         let existing = self.existing(connection).await?;
         let objects = self.objects(image, &existing);
         self.check_is_ours(&objects, &existing)?;
+        self.check_claims(&existing)?;
         let mut unwanted = existing.kinds_of(self.manager);
         unwanted.retain(|kind| objects.iter().all(|object| object["kind"] != *kind));
         let objects = Manifest::from_objects(objects)?;
@@ -291,9 +331,7 @@ impl<'a> Workload<'a> {
         identity
             .delete_kinds(connection, &unwanted, ApplyOptions::new())
             .await?;
-        if self.options.volume.is_none() {
-            identity.note_claim(connection, &existing);
-        }
+        identity.note_claims(connection, &existing, &self.claim_mounts(&existing));
         if self.options.replicas.is_none() && existing.get("Deployment")["spec"]["replicas"] == 0 {
             note(
                 "The Deployment stays at 0 pods, so the program has not been tried; pass --replicas to start it.",

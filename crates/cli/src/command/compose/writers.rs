@@ -1,0 +1,276 @@
+//! Refuses a project while something else writes to its data.
+//!
+//! A database's own lock file does not protect it, because each container has its own process IDs.
+//! Only containers and pods are found, and only those that exist when the project is applied.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use coracle::api::json::{items, text};
+use serde_json::Value;
+
+use super::Stack;
+use super::existing::{belongs_to, name_of, node_on_this_machine};
+use crate::command::object::collection;
+use crate::compose::plan::Plan;
+use crate::compose::{NODE_LABEL, SHARED_PATHS, object_name, pod_of};
+use crate::docker;
+
+/// The labels of containers that name their Compose project, their service, and their pod.
+const PROJECT: &str = "com.docker.compose.project";
+const SERVICE: &str = "com.docker.compose.service";
+const POD_UID: &str = "coracle.dev/pod-uid";
+/// These belong to the machine, and many containers mount them without `:ro`.
+const SYSTEM_PATHS: [&str; 6] = [
+    "/proc",
+    "/sys",
+    "/dev",
+    "/run/dbus",
+    "/etc/localtime",
+    "/etc/timezone",
+];
+
+/// The files on this machine that a project expects to have to itself.
+struct Data {
+    paths: BTreeSet<PathBuf>,
+    project_directory: PathBuf,
+}
+
+impl Data {
+    fn of(stack: &Stack<'_>, plan: &Plan) -> Result<Self> {
+        let shared = plan
+            .shared_paths
+            .iter()
+            .map(String::as_str)
+            .chain(SYSTEM_PATHS);
+        let directory = stack.project.directory()?;
+        let shared: Vec<PathBuf> = shared.map(|path| real(&directory.join(path))).collect();
+        let is_data = |path: &PathBuf| {
+            // A socket, such as Docker's, is meant to have many clients.
+            let holds_files = path.is_dir() || path.is_file() || !path.exists();
+            holds_files && !shared.iter().any(|shared| path.starts_with(shared))
+        };
+        let written = plan.objects().map(pod_of).flat_map(written_by_pod);
+        Ok(Self {
+            paths: written.filter(is_data).collect(),
+            project_directory: real(&directory),
+        })
+    }
+
+    /// Returns the path that another writer's mount overlaps. Whatever mounts a directory above the
+    /// project, such as `/`, is taken for a tool that manages the machine.
+    fn overlap(&self, mounted: &Path) -> Option<&PathBuf> {
+        let is_in_project = mounted.starts_with(&self.project_directory);
+        let mut paths = self.paths.iter();
+        paths.find(|path| mounted.starts_with(path) || (is_in_project && path.starts_with(mounted)))
+    }
+
+    fn conflict_with_pod(&self, pod: &Value) -> Option<String> {
+        let written = written_by_pod(&pod["spec"]);
+        let path = written.iter().find_map(|path| self.overlap(path))?;
+        Some(format!(
+            "the pod {} in the namespace {} writes to {}; delete its workload, or stop its `coracle dev`",
+            name_of(pod),
+            text(&pod["metadata"], "namespace"),
+            path.display()
+        ))
+    }
+
+    fn conflict_with_container(&self, container: &Value) -> Option<String> {
+        let mut written = writable_mounts(container).map(|mount| Path::new(text(mount, "Source")));
+        let path = written.find_map(|path| self.overlap(&real(path)))?;
+        describe(container, &format!("writes to {}", path.display()))
+    }
+}
+
+/// Fails if a container or a pod outside the project uses its data, or will after a reboot.
+pub(super) async fn check(stack: &Stack<'_>, plan: &Plan) -> Result<()> {
+    let data = Data::of(stack, plan)?;
+    let Some(node) = node_on_this_machine(stack.connection).await else {
+        return Ok(());
+    };
+    // The pods are listed twice, so that one that comes or goes meanwhile is still recognized.
+    let earlier_pods = pods(stack, &data).await?;
+    let containers = containers(&node, &data).await?;
+    let pods = pods(stack, &data).await?;
+
+    let is_own = |pod: &Value| {
+        pod["metadata"]["namespace"] == stack.namespace && belongs_to(pod, stack.project)
+    };
+    let others = pods
+        .iter()
+        .filter(|pod| !is_own(pod) && may_run_on(pod, &node));
+    let mut conflicts: Vec<String> = others
+        .filter_map(|pod| data.conflict_with_pod(pod))
+        .collect();
+    let known = pods.iter().chain(&earlier_pods);
+    let known: BTreeSet<&str> = known.map(|pod| text(&pod["metadata"], "uid")).collect();
+    let foreign = containers
+        .iter()
+        .filter(|container| !known.contains(label(container, POD_UID)));
+    conflicts.extend(foreign.filter_map(|container| data.conflict_with_container(container)));
+    ensure!(
+        conflicts.is_empty(),
+        "the project's data is in use, and a second writer could destroy it; nothing was changed\n{}\n\
+         If a path is meant to have several writers, list it under `{SHARED_PATHS}` in the Compose file.",
+        conflicts.join("\n")
+    );
+    check_no_service_runs_twice(stack, plan, &containers)
+}
+
+/// A claim shares no files with Docker's volume, but each copy would get a part of the new data.
+fn check_no_service_runs_twice(stack: &Stack<'_>, plan: &Plan, containers: &[Value]) -> Result<()> {
+    let conflict = |container: &Value| {
+        let service = object_name(label(container, SERVICE));
+        let is_planned = label(container, POD_UID).is_empty()
+            && object_name(label(container, PROJECT)) == stack.project.name()
+            && plan.services.iter().any(|planned| planned.name == service);
+        let volume = writable_mounts(container).find(|mount| mount["Type"] == "volume");
+        let name = text(volume.filter(|_| is_planned)?, "Name");
+        describe(
+            container,
+            &format!("has its data in Docker's volume {name}"),
+        )
+    };
+    let conflicts: Vec<String> = containers.iter().filter_map(conflict).collect();
+    ensure!(
+        conflicts.is_empty(),
+        "Docker Compose still runs this project; nothing was changed\n{}\n\
+         Docker's volumes are not imported, so save their data first.",
+        conflicts.join("\n")
+    );
+    Ok(())
+}
+
+async fn pods(stack: &Stack<'_>, data: &Data) -> Result<Vec<Value>> {
+    if data.paths.is_empty() {
+        return Ok(Vec::new());
+    }
+    let connection = stack.connection;
+    let list = match connection.get(&collection("Pod", "")?).await {
+        Ok(list) => list,
+        // The pods that this user may not list still show as foreign containers.
+        Err(_) => {
+            connection
+                .get(&collection("Pod", &stack.namespace)?)
+                .await?
+        }
+    };
+    Ok(items(&list, "items").to_vec())
+}
+
+async fn containers(node: &Value, data: &Data) -> Result<Vec<Value>> {
+    let handlers = items(&node["status"], "runtimeHandlers");
+    let has_engine = handlers.iter().any(|handler| handler["name"] == "docker");
+    match docker::containers().await {
+        Err(error) if has_engine && !data.paths.is_empty() => Err(error
+            .context("cannot check that no other container writes to the project's bind mounts")),
+        listed => Ok(listed.unwrap_or_default()),
+    }
+}
+
+fn may_run_on(pod: &Value, node: &Value) -> bool {
+    let spec = &pod["spec"];
+    let is_here = spec["nodeName"] == name_of(node)
+        || spec["nodeSelector"][NODE_LABEL] == text(&node["metadata"]["labels"], NODE_LABEL);
+    is_here && !matches!(text(&pod["status"], "phase"), "Succeeded" | "Failed")
+}
+
+/// Returns the machine's paths that the spec of a pod mounts for writing.
+fn written_by_pod(spec: &Value) -> Vec<PathBuf> {
+    let containers = items(spec, "containers")
+        .iter()
+        .chain(items(spec, "initContainers"));
+    let mounts = containers.flat_map(|container| items(container, "volumeMounts"));
+    let source = |mount: &Value| {
+        let mut volumes = items(spec, "volumes").iter();
+        let volume = volumes.find(|volume| volume["name"] == mount["name"])?;
+        let mut path = PathBuf::from(volume["hostPath"]["path"].as_str()?);
+        path.extend(mount["subPath"].as_str());
+        Some(real(&path))
+    };
+    mounts
+        .filter(|mount| mount["readOnly"] != true)
+        .filter_map(source)
+        .collect()
+}
+
+/// Resolves symlinks, if the path exists and this user may look at it.
+fn real(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| path.to_owned())
+}
+
+fn writable_mounts(container: &Value) -> impl Iterator<Item = &Value> {
+    items(container, "Mounts")
+        .iter()
+        .filter(|mount| mount["RW"] == true)
+}
+
+fn label<'a>(container: &'a Value, name: &str) -> &'a str {
+    text(&container["Config"]["Labels"], name)
+}
+
+/// Says what a container does, and how to end that. Returns `None` if it has stopped for good.
+fn describe(container: &Value, activity: &str) -> Option<String> {
+    let state = &container["State"];
+    // Only `unless-stopped` remembers a `docker stop` when the Engine starts.
+    let starts_at_boot = match text(&container["HostConfig"]["RestartPolicy"], "Name") {
+        "always" => true,
+        "on-failure" => state["ExitCode"] != 0,
+        _ => false,
+    };
+    // A paused or restarting container also counts as running.
+    let aside = if state["Running"] == true {
+        ""
+    } else if starts_at_boot {
+        ", which Docker starts again at boot,"
+    } else {
+        return None;
+    };
+    let name = text(container, "Name").trim_start_matches('/');
+    // A pod's container inherits Compose's labels if that has built its image.
+    let remedy = match label(container, PROJECT) {
+        _ if !label(container, POD_UID).is_empty() => {
+            "delete its workload in the cluster that runs it, or stop its `coracle dev`".to_owned()
+        }
+        "" => format!("remove it with: docker stop {name} && docker rm {name}"),
+        project => format!("remove it with: docker compose -p {project} down"),
+    };
+    Some(format!("the container {name}{aside} {activity}; {remedy}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_mount_overlaps_the_data_unless_it_is_beside_it_or_above_the_project() {
+        let data = Data {
+            paths: BTreeSet::from(["/srv/shop/db".into()]),
+            project_directory: "/srv/shop".into(),
+        };
+        for path in ["/srv/shop/db", "/srv/shop/db/base", "/srv/shop"] {
+            assert!(data.overlap(Path::new(path)).is_some(), "{path}");
+        }
+        for path in ["/srv/shop/db2", "/srv", "/", ""] {
+            assert!(data.overlap(Path::new(path)).is_none(), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_stopped_container_counts_only_if_docker_starts_it_at_boot() {
+        let counts = |policy: &str, code: i32| {
+            let state = json!({"Running": false, "ExitCode": code});
+            let container =
+                json!({"State": state, "HostConfig": {"RestartPolicy": {"Name": policy}}});
+            describe(&container, "writes").is_some()
+        };
+        assert!(counts("always", 0));
+        assert!(counts("on-failure", 137));
+        assert!(!counts("on-failure", 0));
+        assert!(!counts("unless-stopped", 137));
+    }
+}

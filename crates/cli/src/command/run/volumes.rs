@@ -1,0 +1,130 @@
+//! Chooses a program's claims: one for `--volume`, and one for each other `VOLUME` of its image.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use coracle::api::json::{items, text};
+use coracle::cli::{mount_path, unmounted_volumes};
+
+use super::workload::{Existing, Workload};
+use crate::compose::pod_of;
+use crate::docker::LocalImage;
+use crate::image_volumes::{check_none_is_left_out, claim_name, find_directories};
+use crate::terminal::note;
+
+/// The `VOLUME`s of an image that the options do not mount.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ImageVolumes {
+    directories: Vec<String>,
+    /// Those whose files can be copied from the image.
+    copied: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct ClaimMount {
+    pub(super) claim: String,
+    pub(super) directory: String,
+    /// Whether an empty claim first gets the image's files.
+    pub(super) is_filled: bool,
+}
+
+impl Workload<'_> {
+    pub(super) async fn take_volumes_of(&mut self, image: &LocalImage) -> Result<()> {
+        let secrets = self.options.secret.iter();
+        let secrets = secrets.filter_map(|secret| Some(secret.split_once(':')?.1));
+        let mounted = secrets.chain(self.options.volume.as_deref());
+        let directories = unmounted_volumes(&image.volumes(), mounted);
+        // A Job often runs a database's client, and must not open the files of its server.
+        if self.is_job {
+            for directory in directories {
+                note(&format!(
+                    "The files in {directory} go with the Job, unless --volume names it."
+                ));
+            }
+            return Ok(());
+        }
+        let copied = find_directories(image.id()?, &directories).await;
+        if copied.is_none() {
+            note(
+                "A new claim starts empty, because copying the image's files needs a shell in it.",
+            );
+        }
+        self.image_volumes = Some(ImageVolumes {
+            directories,
+            copied: copied.unwrap_or_default(),
+        });
+        Ok(())
+    }
+
+    /// A directory keeps its claim when `--volume` begins or ceases to name it.
+    pub(super) fn claim_mounts(&self, existing: &Existing) -> Vec<ClaimMount> {
+        let mut mounts = Vec::new();
+        if let Some(directory) = &self.options.volume {
+            let path = mount_path(directory);
+            let implicit = claim_name(&self.name, &path);
+            let kept = existing.claims.contains_key(&implicit).then_some(implicit);
+            let earlier = mounted_claim(existing, &path).or(kept);
+            mounts.push(ClaimMount {
+                claim: earlier.unwrap_or_else(|| self.name.clone()),
+                directory: directory.clone(),
+                is_filled: false,
+            });
+        }
+        let Some(volumes) = &self.image_volumes else {
+            return mounts;
+        };
+        for directory in &volumes.directories {
+            let is_free = |claim: &String| mounts.iter().all(|mount| mount.claim != *claim);
+            let earlier = mounted_claim(existing, directory).filter(is_free);
+            mounts.push(ClaimMount {
+                claim: earlier.unwrap_or_else(|| claim_name(&self.name, directory)),
+                directory: directory.clone(),
+                is_filled: volumes.copied.contains(directory),
+            });
+        }
+        mounts
+    }
+
+    /// Fails if the claims would not work as the user expects, and names those for the image.
+    pub(super) fn check_claims(&self, existing: &Existing) -> Result<()> {
+        let options = self.options;
+        let mounts = self.claim_mounts(existing);
+        if self.image_volumes.is_none() && !self.is_job {
+            check_none_is_left_out(&self.name, existing.claims_outside(&mounts))?;
+        }
+        ensure!(
+            !mounts.is_empty() || (options.volume_size.is_none() && options.volume_class.is_none()),
+            "--volume-size and --volume-class need --volume, or an image with a VOLUME"
+        );
+        let is_implicit = |mount: &&ClaimMount| options.volume.as_ref() != Some(&mount.directory);
+        for ClaimMount {
+            claim, directory, ..
+        } in mounts.iter().filter(is_implicit)
+        {
+            if self.replicas(existing) > 1 {
+                bail!(
+                    "the image keeps its data in {directory}, and all pods would write to the same files; \
+                     pass --replicas 1, or --volume {directory} if they may share them"
+                );
+            }
+            note(&format!(
+                "The claim {claim} keeps the image's volume {directory}."
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the program's claim that the current Deployment mounts at a path.
+fn mounted_claim(existing: &Existing, path: &str) -> Option<String> {
+    let pod = pod_of(existing.get("Deployment"));
+    let mut mounts = items(&pod["containers"][0], "volumeMounts").iter();
+    let mount = mounts.find(|mount| mount_path(text(mount, "mountPath")) == path)?;
+    let mut volumes = items(pod, "volumes").iter();
+    let volume = volumes.find(|volume| volume["name"] == mount["name"])?;
+    let claim = text(&volume["persistentVolumeClaim"], "claimName");
+    existing
+        .claims
+        .contains_key(claim)
+        .then(|| claim.to_owned())
+}

@@ -1,0 +1,65 @@
+//! Prints the nodes' warnings about a `VOLUME` that a pod does not mount. Only a node is sure to
+//! see the image, so they exist once the pod has started.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle::Applied;
+use coracle::api::json::{items, text};
+use coracle::cli::UNMOUNTED_VOLUME;
+
+use super::object::{Object, collection};
+use crate::connection::Connection;
+use crate::terminal::note;
+
+/// The kinds whose pods keep running.
+const KINDS: [&str; 5] = [
+    "Pod",
+    "Deployment",
+    "ReplicaSet",
+    "StatefulSet",
+    "DaemonSet",
+];
+
+/// Prints the warnings about the pods of a manifest.
+pub(super) async fn warn_of_applied(connection: &Connection, applied: &[Applied]) {
+    let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for object in applied {
+        if let Some(namespace) = &object.namespace
+            && KINDS.contains(&object.kind.as_str())
+        {
+            by_namespace
+                .entry(namespace)
+                .or_default()
+                .push(&object.name);
+        }
+    }
+    for (namespace, workloads) in by_namespace {
+        warn(connection, namespace, &workloads).await;
+    }
+}
+
+/// Prints the warnings about the current pods whose names begin with one of `workloads`.
+pub(super) async fn warn(connection: &Connection, namespace: &str, workloads: &[&str]) {
+    let Ok(path) = collection("Event", namespace) else {
+        return;
+    };
+    let path = format!("{path}?fieldSelector=reason%3D{UNMOUNTED_VOLUME}");
+    // The objects have been applied, even if this user may not read Events.
+    let events = connection.get(&path).await.unwrap_or_default();
+    let mut printed = BTreeSet::new();
+    for event in items(&events, "items") {
+        let subject = &event["involvedObject"];
+        let name = text(subject, "name");
+        let message = text(event, "message");
+        if workloads.iter().any(|workload| name.starts_with(workload))
+            && !printed.contains(message)
+            && let Ok(object) = Object::new("Pod", namespace, name)
+            && let Ok(Some(pod)) = object.find(connection).await
+            && pod["metadata"]["uid"] == subject["uid"]
+            && pod["metadata"]["deletionTimestamp"].is_null()
+        {
+            note(&format!("Warning for {object}: {message}."));
+            printed.insert(message);
+        }
+    }
+}
