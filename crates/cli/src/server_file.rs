@@ -49,6 +49,7 @@ impl ServerLock {
             pid: std::process::id(),
         };
         let path = path(data_dir);
+        coracle_disk::check_not_replaced(&path)?;
         let text = serde_json::to_vec(&contents)?;
         let written = OpenOptions::new()
             .write(true)

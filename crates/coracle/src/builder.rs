@@ -386,6 +386,10 @@ impl ClusterBuilder {
     /// The key encrypts the log, snapshots, node checkpoints and private keys with AES-256-GCM, so
     /// a copy of the data directory alone is unreadable. Container logs and images are not
     /// encrypted.
+    ///
+    /// This directory also records the data directory's path. If the data is missing later, for
+    /// example because its disk is not mounted, the start fails instead of creating a new cluster.
+    /// [`delete_data`](crate::delete_data) removes the record.
     #[must_use]
     pub fn key_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.config.key_dir = Some(directory.into());

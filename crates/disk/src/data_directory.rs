@@ -14,8 +14,12 @@ use crate::seal::{OpenError, Sealer, random};
 use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind, Remedy, durable};
 
+mod keys;
+mod record;
 mod whole;
 
+pub use keys::{KeyFileMonitor, shared_key_file};
+pub use record::DirectoryRecord;
 #[cfg(test)]
 pub(crate) use whole::create_atomically_on;
 #[cfg(test)]
@@ -94,12 +98,10 @@ impl DataDirectory {
             }
             None => {
                 let file = match key_directory {
-                    Some(directory) => directory.join(format!("{}.key", random_name()?)),
+                    Some(directory) => directory.join(random_name()?),
                     None => PathBuf::from(LOCAL_KEY_FILE),
                 };
-                let pointer = path.join(POINTER);
-                durable::replace(&*files, &pointer, file.to_string_lossy().as_bytes())
-                    .map_err(|source| Error::file("write", &pointer, source))?;
+                point_to(&*files, path, &file)?;
                 path.join(file)
             }
         };
@@ -300,10 +302,26 @@ fn check_is_own_key(files: &dyn Files, directory: &Path, sealer: &Sealer) -> Res
 
 /// Returns the path of a data directory's key file, if the directory records one.
 fn key_file(files: &dyn Files, directory: &Path) -> Result<Option<PathBuf>, Error> {
+    Ok(read_pointer(files, directory)?.map(|file| directory.join(file)))
+}
+
+/// Returns that path as it is recorded: absolute, or relative to the directory.
+fn read_pointer(files: &dyn Files, directory: &Path) -> Result<Option<PathBuf>, Error> {
     let pointer = directory.join(POINTER);
     let found =
         files::read(files, &pointer).map_err(|source| Error::file("read", &pointer, source))?;
-    Ok(found.map(|text| directory.join(String::from_utf8_lossy(&text).trim())))
+    Ok(found.map(|text| String::from_utf8_lossy(&text).trim().into()))
+}
+
+fn point_to(files: &dyn Files, directory: &Path, key_file: &Path) -> Result<(), Error> {
+    // If the key is inside the directory, each copy must use its own.
+    let inside = key_file.strip_prefix(directory).ok();
+    let file = inside
+        .filter(|_| key_file.is_absolute())
+        .unwrap_or(key_file);
+    let pointer = directory.join(POINTER);
+    durable::replace(files, &pointer, file.to_string_lossy().as_bytes())
+        .map_err(|source| Error::file("write", &pointer, source))
 }
 
 /// Returns whether a directory contains a member's log.
@@ -315,7 +333,7 @@ pub fn has_log(directory: &Path) -> bool {
 fn random_name() -> Result<String, Error> {
     let mut bytes = [0; KEY_NAME_BYTES];
     random(&mut bytes)?;
-    Ok(hex::encode(bytes))
+    Ok(format!("{}.key", hex::encode(bytes)))
 }
 
 #[cfg(test)]
@@ -359,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn deleting_the_data_deletes_its_keys_and_nothing_else() {
+    fn only_a_data_directory_is_deleted_and_its_shared_key_stays() {
         let temp_dir = tempfile::tempdir().unwrap();
         let data = temp_dir.path().join("data");
         let keys = temp_dir.path().join("keys");
@@ -374,6 +392,6 @@ mod tests {
         directory.write(MARK, b"secret").unwrap();
         delete_data(&data).unwrap();
         assert!(!data.exists());
-        assert_eq!(fs::read_dir(&keys).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(&keys).unwrap().count(), 1);
     }
 }

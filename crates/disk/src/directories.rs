@@ -5,6 +5,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
+use crate::held::check_not_replaced;
+
 /// A counter that gives concurrent writes in this process distinct temporary names.
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
@@ -23,6 +25,7 @@ const NESTED_BYTES_MAX: usize = 256;
 ///
 /// Fails on an I/O error. The old file, if any, is then unchanged.
 pub fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
+    check_not_replaced(path)?;
     let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let unfinished = directory.join(format!("{UNFINISHED}{}-{number}", std::process::id()));
@@ -69,8 +72,19 @@ fn set_mode(_path: &Path, _mode: u32) -> io::Result<()> {
 ///
 /// Fails on an I/O error, or if a file already has that name.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    check_not_replaced(path)?;
     fs::create_dir_all(path)?;
     coracle_os::private::restrict_dir(path)
+}
+
+/// Removes a file. A power failure may bring it back.
+///
+/// # Errors
+///
+/// Fails on an I/O error, or if the file is missing.
+pub fn remove_file(path: &Path) -> io::Result<()> {
+    check_not_replaced(path)?;
+    fs::remove_file(path)
 }
 
 /// Removes a directory with all its contents. A missing directory is not an error.
@@ -79,6 +93,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 ///
 /// Fails on an I/O error.
 pub fn remove_dir(path: &Path) -> io::Result<()> {
+    check_not_replaced(path)?;
     match flatten(path).and_then(|()| fs::remove_dir_all(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

@@ -112,7 +112,7 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    ignore_missing(fs::remove_file(path))?;
+    ignore_missing(crate::directories::remove_file(path))?;
     ignore_missing(Machine.sync_directory(directory_of(path)))
 }
 

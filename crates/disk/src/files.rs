@@ -13,6 +13,8 @@ use coracle_os::{disk, private};
 #[cfg(target_os = "linux")]
 use rustix::fs::FallocateFlags;
 
+use crate::held::check_not_replaced;
+
 /// The temporary name of a new file until it is complete and durable.
 pub(crate) const UNFINISHED: &str = "unfinished";
 
@@ -74,13 +76,17 @@ impl Files for Machine {
         let mut options = OpenOptions::new();
         match access {
             Access::Read => options.read(true),
-            Access::Change => options.write(true),
+            Access::Change => {
+                check_not_replaced(path)?;
+                options.write(true)
+            }
             Access::New => return Ok(Box::new(create(path)?)),
         };
         Ok(Box::new(options.open(path)?))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
+        check_not_replaced(path)?;
         let file = private::open(OpenOptions::new().write(true), path)?;
         match file.try_lock() {
             Ok(()) => Ok(Some(Box::new(file))),
@@ -100,14 +106,17 @@ impl Files for Machine {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
+        check_not_replaced(path)?;
         private::create_dir(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        check_not_replaced(to)?;
         disk::rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        check_not_replaced(path)?;
         if fs::symlink_metadata(path)?.is_dir() {
             fs::remove_dir_all(path)
         } else {
@@ -162,6 +171,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 /// Creates an empty file that only the current user may access. An existing file is removed rather
 /// than opened, because it could be a link planted by another user.
 pub(crate) fn create(path: &Path) -> io::Result<fs::File> {
+    check_not_replaced(path)?;
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => private::create_new(path),

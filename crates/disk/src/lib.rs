@@ -12,6 +12,7 @@ mod error;
 #[cfg(test)]
 mod faults;
 mod files;
+mod held;
 mod memory_disk;
 mod seal;
 pub mod volume;
@@ -22,11 +23,12 @@ pub use backup::{
     keep_backup_keys, kept_backup_keys, read_backup, write_backup,
 };
 pub use data_directory::{
-    DataDirectory, Life, MARK, check_vacant, create_atomically, delete_data, has_log, lock_members,
-    rotate_keys,
+    DataDirectory, DirectoryRecord, KeyFileMonitor, Life, MARK, check_vacant, create_atomically,
+    delete_data, has_log, lock_members, rotate_keys, shared_key_file,
 };
 pub use durable::{NewFile, move_into_place, remove_durably, write_file};
 pub use error::{Error, ErrorKind, Remedy};
+pub use held::{HeldDirectory, check_not_replaced};
 pub use memory_disk::MemoryDisk;
 pub use seal::{IMAGE_STORE, OpenError, SEALED_IMAGES, Sealer};
 pub use wal::{

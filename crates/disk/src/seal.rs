@@ -221,6 +221,18 @@ impl Sealer {
         self.write(files)
     }
 
+    /// Returns the same keys for another file, which is not written yet.
+    pub(crate) fn with_path(&self, path: PathBuf) -> Self {
+        let keys = self.keys.clone();
+        Self { path, keys }
+    }
+
+    /// Returns whether this decrypts everything that `other` does.
+    pub(crate) fn has_keys_of(&self, other: &Self) -> bool {
+        let has = |key: &Key| self.keys.iter().any(|own| own.bytes == key.bytes);
+        other.keys.iter().all(has)
+    }
+
     /// Discards all keys but the newest. Call this only once everything has been re-encrypted.
     pub(crate) fn forget_older(&mut self, files: &dyn Files) -> Result<(), Error> {
         self.keys.truncate(1);
@@ -228,7 +240,7 @@ impl Sealer {
     }
 
     /// Writes the key file, which must be as durable as the data that it protects.
-    fn write(&self, files: &dyn Files) -> Result<(), Error> {
+    pub(crate) fn write(&self, files: &dyn Files) -> Result<(), Error> {
         let mut text = HEADING.to_owned();
         for key in &self.keys {
             text.push_str(&hex::encode(key.bytes));

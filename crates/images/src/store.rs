@@ -652,7 +652,7 @@ impl ImageStore {
             inner.blobs.remove(digest);
         }
         if let Some(path) = self.sealed_path(digest).or_else(|| self.blob_path(digest))
-            && let Err(error) = fs::remove_file(&path)
+            && let Err(error) = coracle_disk::directories::remove_file(&path)
         {
             tracing::warn!(path = %path.display(), %error, "cannot remove an unused image");
         }
@@ -670,7 +670,7 @@ fn remove_orphans(blobs: &Path, index: &Index) {
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
         let age = modified.ok().and_then(|modified| modified.elapsed().ok());
         if age.is_some_and(|age| age >= ORPHAN_AGE_MIN)
-            && let Err(error) = fs::remove_file(entry.path())
+            && let Err(error) = coracle_disk::directories::remove_file(&entry.path())
         {
             tracing::warn!(path = %entry.path().display(), %error, "cannot remove an unused image");
         }

@@ -28,6 +28,7 @@
 pub mod config;
 mod control_loop;
 pub mod data_plane;
+mod directory_monitor;
 mod heap;
 pub mod member;
 pub mod member_set;

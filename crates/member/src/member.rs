@@ -70,6 +70,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{ClusterClock, ClusterConfig, needs_daemon};
 use crate::control_loop::{ControlLoop, Disk, PendingRequests};
 use crate::data_plane::{self, PodRoutes, WeakApi};
+use crate::directory_monitor::DirectoryMonitor;
 use crate::{restart, start};
 
 /// The log size, in bytes, at which a sole in-memory member drops its applied entries.
@@ -91,6 +92,7 @@ pub struct Process {
     pub(crate) settings: ClusterConfig,
     pub keyring: Arc<Keyring>,
     pub directory: Option<DataDirectory>,
+    pub(crate) directory_monitor: Option<Arc<DirectoryMonitor>>,
     pub clock: Clock,
     pub(crate) rng: Mutex<Rng>,
     pub peers: Arc<Peers>,
@@ -396,6 +398,10 @@ impl Process {
                     .as_ref()
                     .and_then(|directory| std::path::absolute(directory).ok()),
                 certificate: OnceLock::new(),
+                key_file_warning: self
+                    .directory_monitor
+                    .as_ref()
+                    .map_or_else(Arc::default, |monitor| Arc::clone(&monitor.warning)),
             },
             access: Access {
                 sessions: http::dashboard::Sessions::default(),

@@ -329,6 +329,11 @@ impl MemberSet {
         futures_util::future::join_all(stopping).await;
         let shutting_down = std::mem::take(&mut *self.shutting_down.lock());
         futures_util::future::join_all(shutting_down.into_values()).await;
+        if let Some(monitor) = &self.process.directory_monitor {
+            // This is the last chance to save a key whose file has just been deleted.
+            monitor.check(&self.server().supervisor).await;
+            monitor.release();
+        }
         // This comes after the members, so that it has the spans of the requests that have drained.
         if let Some(tracer) = self.process.tracer.clone() {
             let _ = coracle_os::task::spawn_blocking(move || tracer.shutdown()).await;
@@ -486,6 +491,9 @@ impl Drop for MemberSet {
         // Clients may keep the process's state alive for longer.
         self.process.images.release();
         self.remove_virtual_disks();
+        if let Some(monitor) = &self.process.directory_monitor {
+            monitor.release();
+        }
         self.spin.fail_the_test();
     }
 }

@@ -331,8 +331,9 @@ fn claims_without_majority(view: &View, members: &[MemberRecord]) -> Vec<String>
     claims
 }
 
-/// Generates a new key for a data directory, re-encrypts everything with it, and deletes the old
-/// keys. The cluster must not be running.
+/// Generates a new key for a data directory, and re-encrypts everything with it. The cluster must
+/// not be running. In a separate key directory, the new key gets a new file. The old one stays,
+/// because copies of the data directory need it.
 ///
 /// # Errors
 ///
@@ -343,7 +344,8 @@ pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
     coracle_disk::rotate_keys(directory).map_err(Error::from)
 }
 
-/// Deletes a cluster's data directory and its keys. Any other directory is left untouched.
+/// Deletes a cluster's data directory. Any other directory is left untouched. A key in a separate
+/// key directory stays, because copies of the data directory need it.
 ///
 /// # Errors
 ///

@@ -12,7 +12,7 @@ use coracle_base::Rng;
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls::random_token;
-use coracle_disk::{DataDirectory, Life, has_log};
+use coracle_disk::{DataDirectory, DirectoryRecord, Life, has_log};
 use coracle_engine::settings::ChangeSettings;
 use coracle_engine::{FEATURE_LEVEL, MemberRecord, PREBUILT_AT, prebuilt_store, small_members};
 use coracle_member_handle::clock::Clock;
@@ -36,6 +36,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{ClusterClock, ClusterConfig};
+use crate::directory_monitor::DirectoryMonitor;
 use crate::member::{Member, Process};
 use crate::member_set::MemberSet;
 
@@ -70,6 +71,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
     Box::pin(async move {
         options.check_features()?;
         check(&options)?;
+        let record = checked_record(&options)?;
         #[cfg(feature = "telemetry")]
         let tracer = options
             .exports_traces
@@ -89,6 +91,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             .as_deref()
             .map(|path| DataDirectory::open(path, options.key_dir.as_deref()));
         let directory = opened.transpose()?;
+        let directory_monitor = directory.as_ref().map(DirectoryMonitor::new).transpose()?;
         let life = directory.as_ref().map_or(Life::New, DataDirectory::life);
         let address = listeners.get(&MemberId(1)).map(|(_, address)| *address);
         let member_file = open_member_file(&options, directory.as_ref(), life, address).await?;
@@ -131,6 +134,9 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             None if is_virtual && token_key.is_none() => Identity::seeded(options.pod_range, seed)?,
             None => Identity::generate(options.pod_range, token_key)?,
         };
+        if let Some(record) = record {
+            record.save();
+        }
         options.follow_pod_range(identity.pod_range)?;
         let clock = match options.clock {
             ClusterClock::System => Clock::system(),
@@ -165,6 +171,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             settings: options,
             keyring: Arc::new(Keyring::new(identity, directory.clone())),
             directory,
+            directory_monitor,
             clock,
             rng: Mutex::new(rng),
             peers: Arc::default(),
@@ -202,6 +209,20 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
     })
 }
 
+/// Returns the record of the data directory. Fails if this start would found a cluster where one
+/// has been.
+fn checked_record(options: &ClusterConfig) -> Result<Option<DirectoryRecord>, Error> {
+    let (Some(data_dir), Some(key_dir)) = (&options.data_dir, &options.key_dir) else {
+        return Ok(None);
+    };
+    let record = DirectoryRecord::new(data_dir, key_dir);
+    // A join asks for a new member, and gets its data from the cluster.
+    if options.join.is_none() {
+        record.check()?;
+    }
+    Ok(Some(record))
+}
+
 /// Creates the disks of the real nodes under virtual time.
 fn virtual_disks(clock: &Clock, rng: &Rng, activity: &ActivityFeed) -> Result<VirtualDisks, Error> {
     // Derive a different seed from a copy, so that the disks change none of the members' numbers.
@@ -228,6 +249,9 @@ async fn start_members(
         return Err(error);
     }
     let cluster = MemberSet::new(Arc::clone(&process), members);
+    if let Some(monitor) = process.directory_monitor.clone() {
+        coracle_network::task::spawn(monitor.run(Arc::clone(&cluster.server().supervisor)));
+    }
     if let Err(error) = complete(&process, &cluster, listeners).await {
         cluster.shutdown().await;
         return Err(error);

@@ -280,7 +280,9 @@ impl LogStore {
                     instance,
                     ..id.clone()
                 };
-                report_removal(fs::remove_file(path(directory, &id)));
+                report_removal(coracle_disk::directories::remove_file(&path(
+                    directory, &id,
+                )));
             }
         }
     }
@@ -403,7 +405,7 @@ fn report_removal(removed: std::io::Result<()>) {
 fn remove_all(gone: &Mutex<VecDeque<PathBuf>>) {
     let mut next = gone.lock().front().cloned();
     while let Some(directory) = next {
-        report_removal(fs::remove_dir_all(directory));
+        report_removal(coracle_disk::directories::remove_dir(&directory));
         // Pop and peek under one lock, or a caller in between would start a second task.
         let mut left = gone.lock();
         left.pop_front();
@@ -592,6 +594,7 @@ fn path(directory: &Path, id: &ContainerId) -> PathBuf {
 /// Opens an instance's file. If it is missing and not new, it was removed with its pod and is not
 /// recreated.
 fn open(path: &Path, is_new: bool) -> std::io::Result<File> {
+    coracle_disk::check_not_replaced(path)?;
     if let Some(directory) = path.parent().filter(|_| is_new) {
         fs::create_dir_all(directory)?;
     }

@@ -172,10 +172,7 @@ impl Incoming {
     }
 
     fn clear(&self) -> io::Result<()> {
-        match fs::remove_dir_all(self.directory.path().join(DIRECTORY)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        coracle_disk::directories::remove_dir(&self.directory.path().join(DIRECTORY))
     }
 }
 

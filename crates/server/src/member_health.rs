@@ -15,6 +15,7 @@ use coracle_raft::MemberId;
 use coracle_runtime::budget::{Report, Unit};
 use coracle_volume_driver::has_reported_shutdown;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
+use parking_lot::Mutex;
 
 use crate::api_server::ApiServer;
 use crate::http::HttpServer;
@@ -30,6 +31,8 @@ pub struct Origin {
     pub data_dir: Option<PathBuf>,
     /// The serving certificate, which is set once the member is listening.
     pub certificate: OnceLock<Arc<ServerCertificate>>,
+    /// Set while the key file would not decrypt the data at the next start.
+    pub key_file_warning: Arc<Mutex<Option<String>>>,
 }
 
 impl ApiServer {
@@ -140,6 +143,8 @@ impl HttpServer {
                            Set them again with `coracle settings`.";
             members.warnings.push(warning.into());
         }
+        let key_file = self.origin.key_file_warning.lock().clone();
+        members.warnings.extend(key_file);
         let small = small_members(&self.api.options, &view, self.origin.id);
         members
             .warnings

@@ -54,7 +54,7 @@ fn up_and_down_start_and_stop_the_example_and_keep_its_state() {
     let rotated = cluster
         .coracle(&["keys", "rotate", "--data-dir", "data"])
         .ok();
-    assert_eq!(rotated, "The data in data is encrypted with a new key.\n");
+    assert!(rotated.starts_with("The data in data is encrypted with a new key.\n"));
     cluster.start(&[]);
     comes_back(&cluster, &before);
     let down = cluster
@@ -104,6 +104,7 @@ fn prints_its_progress(cluster: &Cluster) {
         &cluster.kubeconfig().to_string_lossy().into_owned(),
         "KUBECONFIG",
     );
+    let output = output.replace(&*cluster.data_dir().to_string_lossy(), "DATA");
     let output = output.replace(&cluster.ip().to_string(), "HOST");
     // The intermediate progress lines differ between machines, but the final ones do not.
     let steps: Vec<&str> = output
@@ -115,6 +116,7 @@ fn prints_its_progress(cluster: &Cluster) {
         .filter(|line| !["1/4", "2/4", "3/4"].iter().any(|part| line.contains(part)));
     expect![[r"
         Coracle 0.1.0 is serving Kubernetes at https://ADDRESS.
+        This is the first start of a new, empty cluster in DATA.
         configmap/express-api-config created
         deployment.apps/express-api-deployment created
         service/express-api created

@@ -7,13 +7,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use coracle_disk::DirectoryRecord;
 use coracle_routes::table::Shutdown;
 
 use super::claims;
 use crate::args::Down;
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry};
-use crate::terminal::{confirm, print_line};
+use crate::terminal::{confirm, note, print_line};
 use crate::{full_disk, server_file};
 use resolve::Target;
 pub(super) use resolve::command;
@@ -33,9 +34,17 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         running,
         context,
     } = resolve::resolve(&down, &path, &default)?;
-    let to_delete = data_dir
-        .as_deref()
-        .filter(|directory| down.delete_data && directory.exists());
+    let named = data_dir.as_deref().filter(|_| down.delete_data);
+    let record = named
+        .zip(connection::key_dir())
+        .map(|(directory, keys)| DirectoryRecord::new(directory, &keys));
+    let is_missing = record
+        .as_ref()
+        .is_some_and(DirectoryRecord::is_data_missing);
+    if let Some(directory) = named.filter(|_| is_missing) {
+        confirm_missing(&down, directory)?;
+    }
+    let to_delete = named.filter(|directory| directory.exists() && !is_missing);
     // Ask before stopping, so that declining leaves the cluster running.
     if let Some(directory) = to_delete {
         let volumes = coracle::cli::local_volumes(directory)?;
@@ -75,10 +84,22 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     } else {
         "No cluster was running."
     });
-    match to_delete {
-        Some(directory) => delete(directory).await,
-        None => Ok(()),
+    if let Some(directory) = to_delete {
+        delete(directory).await?;
     }
+    Ok(record.map_or(Ok(()), |record| record.forget())?)
+}
+
+/// Asks whether to forget a directory whose data is missing.
+fn confirm_missing(down: &Down, directory: &Path) -> Result<()> {
+    let directory = directory.display();
+    note(&format!(
+        "The cluster's data is not in {directory}. If it was moved, or its disk is not mounted, it is not deleted."
+    ));
+    if !down.yes && !confirm(&format!("Allow a new, empty cluster in {directory}?")) {
+        bail!("nothing was done; pass --yes to allow a new, empty cluster in {directory}");
+    }
+    Ok(())
 }
 
 /// Stops a process. If it has a data directory, also waits for it to finish cleaning up.
@@ -110,8 +131,9 @@ async fn until_gone(connection: &Connection) -> Result<()> {
         .context("the cluster is still responding after the stop request")
 }
 
-/// Deletes a data directory and its keys. Fails if the path is not a data directory.
+/// Deletes a data directory. Fails if the path is not a data directory.
 async fn delete(directory: &Path) -> Result<()> {
+    let key_file = coracle_disk::shared_key_file(directory).ok().flatten();
     let mut attempts_left = 50;
     #[cfg(target_os = "linux")]
     let mut has_tried_docker = false;
@@ -132,11 +154,12 @@ async fn delete(directory: &Path) -> Result<()> {
         {
             has_tried_docker = true;
             if let Err(error) = coracle::cli::delete_container_files(directory, &socket).await {
-                crate::terminal::note(&error.to_string());
+                note(&error.to_string());
             }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     print_line(&format!("Deleted {}.", directory.display()));
+    super::keys::print_kept_key(key_file.as_deref());
     Ok(())
 }

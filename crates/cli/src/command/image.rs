@@ -196,14 +196,18 @@ async fn try_connect(selector: &ClusterSelector) -> Result<Option<Connection>> {
 }
 
 fn store(selector: &ClusterSelector) -> Result<coracle::cli::ImageDirectory> {
-    if let Some(directory) = &selector.data_dir {
-        return Ok(coracle::cli::ImageDirectory::open(directory)?);
+    let named = selector.data_dir.clone();
+    let directory = named.map_or_else(connection::default_data_dir, Ok)?;
+    // An import into the mount point of a missing disk would never reach the cluster.
+    if let Some(keys) = connection::key_dir() {
+        coracle_disk::DirectoryRecord::new(&directory, &keys).check()?;
     }
-    let directory = connection::default_data_dir()?;
-    note(&format!(
-        "no cluster is responding: using the images in {}",
-        directory.display()
-    ));
+    if selector.data_dir.is_none() {
+        note(&format!(
+            "no cluster is responding: using the images in {}",
+            directory.display()
+        ));
+    }
     Ok(coracle::cli::ImageDirectory::open(&directory)?)
 }
 

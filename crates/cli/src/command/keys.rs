@@ -1,6 +1,7 @@
 //! `coracle keys`: manages the cluster's signing keys and its data encryption key.
 
 use std::io::IsTerminal as _;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -24,13 +25,32 @@ pub(crate) async fn run(command: KeysCommand) -> Result<()> {
         KeysCommand::Replace { yes, selector } => replace(&selector, yes).await,
         KeysCommand::Rotate { data_dir } => {
             let directory = data_dir.map_or_else(connection::default_data_dir, Ok)?;
-            coracle::rotate_keys(&directory)?;
-            print_line(&format!(
-                "The data in {} is encrypted with a new key.",
-                directory.display()
-            ));
-            Ok(())
+            rotate(&directory)
         }
+    }
+}
+
+fn rotate(directory: &Path) -> Result<()> {
+    let old = coracle_disk::shared_key_file(directory)?;
+    coracle::rotate_keys(directory)?;
+    print_line(&format!(
+        "The data in {} is encrypted with a new key.",
+        directory.display()
+    ));
+    if let Some(new) = coracle_disk::shared_key_file(directory)? {
+        print_line(&format!("Keep a copy of {}.", new.display()));
+    }
+    print_kept_key(old.as_deref());
+    Ok(())
+}
+
+/// Names the key file that a directory no longer uses.
+pub(super) fn print_kept_key(file: Option<&Path>) {
+    if let Some(file) = file.filter(|file| file.exists()) {
+        print_line(&format!(
+            "The old key stays in {}, because any copy of the directory needs it.",
+            file.display()
+        ));
     }
 }
 

@@ -537,6 +537,12 @@ async fn serve(
         env!("CARGO_PKG_VERSION"),
         entry.server
     ));
+    if let Some(directory) = data_dir.filter(|_| is_first) {
+        print_line(&format!(
+            "This is the first start of a new, empty cluster in {}.",
+            directory.display()
+        ));
+    }
     for (id, server) in others {
         print_line(&format!("Member {id} is serving at {server}."));
     }
@@ -814,6 +820,8 @@ fn stopped(cluster: &Cluster, data_dir: Option<&Path>) -> Result<()> {
         bail!(cli::advice_for_removed(cluster));
     }
     match data_dir {
+        // The error follows, and may say that the directory is gone.
+        Some(_) if cluster.failure().is_some() => {}
         Some(directory) => print_line(&format!(
             "Stopping. The cluster's state is kept in {}.",
             directory.display()

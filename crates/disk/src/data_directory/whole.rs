@@ -7,7 +7,7 @@ use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{DataDirectory, LOG, MARK, POINTER, key_file};
+use super::{DataDirectory, DirectoryRecord, LOG, MARK, POINTER, key_file, read_pointer};
 use crate::files::{Files, UNFINISHED, create_directories, directory_of, machine};
 use crate::seal::{IMAGE_STORE, SEALED_IMAGES};
 use crate::wal::{LogLock, SNAPSHOTS, lock, lock_at};
@@ -58,11 +58,6 @@ impl DataDirectory {
                 .rename(from, to)
                 .map_err(|source| Error::file("move", from, source))
         };
-        let synced = |path: &Path| {
-            files
-                .sync_directory(path)
-                .map_err(|source| Error::file("write", path, source))
-        };
         let others: Vec<String> = self
             .member_directories()?
             .into_iter()
@@ -87,7 +82,7 @@ impl DataDirectory {
         {
             renamed(&from.join(name), &self.path.join(name))?;
         }
-        synced(&self.path)?;
+        sync(files, &self.path)?;
         // The rename below is the commit point. It removes the last member subdirectory in one
         // step, which makes this a single-member directory.
         if files.exists(&rest) {
@@ -96,7 +91,7 @@ impl DataDirectory {
                 .map_err(|source| Error::file("delete", &rest, source))?;
         }
         renamed(&from, &rest)?;
-        synced(&self.path)?;
+        sync(files, &self.path)?;
         files
             .remove(&rest)
             .map_err(|source| Error::file("delete", &rest, source))?;
@@ -104,8 +99,8 @@ impl DataDirectory {
     }
 }
 
-/// Generates a new key for a data directory, re-encrypts everything with it, and discards the old
-/// keys. The cluster must be stopped.
+/// Generates a new key for a data directory, and re-encrypts everything with it. The cluster must
+/// be stopped. A [shared key file](super::shared_key_file) stays as it is, beside the new one.
 ///
 /// # Errors
 ///
@@ -130,7 +125,7 @@ pub(crate) fn rotate_keys_on(files: Arc<dyn Files>, directory: &Path) -> Result<
     let members = members
         .map(|member| Ok((lock(&member)?, member)))
         .collect::<Result<Vec<_>, Error>>()?;
-    directory.sealer.rotate(&*files)?;
+    directory.add_key()?;
     reseal(&directory, &PRIVATE_KEYS.map(str::to_owned))?;
     for (mut log, member) in members {
         // `member` was created before the rotation and still holds only the old keys.
@@ -216,14 +211,19 @@ fn lock_members_on(files: &dyn Files, directory: &Path) -> Result<Vec<LogLock>, 
         .collect()
 }
 
-/// Deletes a cluster's data directory and its key file.
+/// Deletes a cluster's data directory, but not a [shared key file](super::shared_key_file).
 ///
 /// # Errors
 ///
 /// Fails without deleting anything if the directory is not a cluster's data directory or is in use.
 /// Also fails if a file cannot be deleted.
 pub fn delete_data(directory: &Path) -> Result<(), Error> {
-    delete_data_on(&*machine(), directory)
+    let files = machine();
+    // A pointer that cannot be read must not prevent the deletion.
+    let key_file = read_pointer(&*files, directory).ok().flatten();
+    let record = key_file.map(|file| DirectoryRecord::new(directory, directory_of(&file)));
+    delete_data_on(&*files, directory)?;
+    record.map_or(Ok(()), |record| record.forget())
 }
 
 pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
@@ -237,13 +237,9 @@ pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), 
     remove_all(files, directory, lock_members_on(files, directory)?)
 }
 
-/// Removes a directory and its key file. The marker file and the pointer to the key file are
-/// removed last, so an interrupted removal can be repeated.
+/// Removes a directory. The marker file and the pointer to the key file are removed last, so an
+/// interrupted removal can be repeated.
 fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Result<(), Error> {
-    let removed = |path: &Path| match files.remove(path) {
-        Err(error) if error.kind() != NotFound => Err(Error::file("delete", path, error)),
-        _ => Ok(()),
-    };
     let names = files
         .list(directory)
         .map_err(|source| Error::file("read", directory, source))?;
@@ -251,23 +247,26 @@ fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Resul
         .iter()
         .filter(|name| ![MARK, POINTER].contains(&name.as_str()))
     {
-        removed(&directory.join(name))?;
+        remove(files, &directory.join(name))?;
     }
-    let synced = |path: &Path| {
-        files
-            .sync_directory(path)
-            .map_err(|source| Error::file("write", path, source))
-    };
-    if let Some(keys) = key_file(files, directory)? {
-        removed(&keys)?;
-        removed(&durable::temporary(&keys))?;
-        synced(directory_of(&keys))?;
-    }
-    removed(&directory.join(POINTER))?;
-    synced(directory)?;
+    remove(files, &directory.join(POINTER))?;
+    sync(files, directory)?;
     // On Windows, a removed file may stay in its directory while it is open.
     drop(locks);
-    removed(directory)
+    remove(files, directory)
+}
+
+fn remove(files: &dyn Files, path: &Path) -> Result<(), Error> {
+    match files.remove(path) {
+        Err(error) if error.kind() != NotFound => Err(Error::file("delete", path, error)),
+        _ => Ok(()),
+    }
+}
+
+fn sync(files: &dyn Files, directory: &Path) -> Result<(), Error> {
+    files
+        .sync_directory(directory)
+        .map_err(|source| Error::file("write", directory, source))
 }
 
 /// Creates a data directory atomically, with everything that `build` writes into it. The directory
@@ -281,7 +280,11 @@ pub fn create_atomically<E: From<Error>>(
     key_directory: Option<&Path>,
     build: impl FnOnce(&DataDirectory) -> Result<(), E>,
 ) -> Result<(), E> {
-    create_atomically_on(&machine(), directory, key_directory, build)
+    create_atomically_on(&machine(), directory, key_directory, build)?;
+    if let Some(key_directory) = key_directory {
+        DirectoryRecord::new(directory, key_directory).save();
+    }
+    Ok(())
 }
 
 pub(crate) fn create_atomically_on<E: From<Error>>(
@@ -335,10 +338,18 @@ fn check_vacant_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
 }
 
 /// Deletes the leftovers of an interrupted restore. This is safe because nothing else uses the
-/// name.
+/// name, and no member has run with the key.
 fn discard(files: &dyn Files, unfinished: &Path) {
+    let remove_with_key = || {
+        if let Some(keys) = key_file(files, unfinished)? {
+            remove(files, &keys)?;
+            remove(files, &durable::temporary(&keys))?;
+            sync(files, directory_of(&keys))?;
+        }
+        remove_all(files, unfinished, Vec::new())
+    };
     if files.exists(unfinished)
-        && let Err(error) = remove_all(files, unfinished, Vec::new())
+        && let Err(error) = remove_with_key()
     {
         tracing::warn!(%error, "what an interrupted restore left cannot be deleted");
     }

@@ -11,7 +11,7 @@ use crate::data_directory::{
     DataDirectory, MARK, create_atomically_on, delete_data_on, rotate_keys_on,
 };
 use crate::wal::{lock, open, prepare, reset_to_snapshot};
-use crate::{Error, ErrorKind, durable, files};
+use crate::{Error, ErrorKind, Sealer, durable, files};
 
 #[test]
 fn a_write_to_a_full_disk_leaves_no_temporary_file() {
@@ -162,6 +162,8 @@ fn an_interrupted_key_rotation_leaves_everything_readable() {
             let after = directory(disk).unwrap();
             assert_eq!(texts(&after), found, "operation {operation}");
             before.read(MARK).unwrap_err();
+            let for_copies = Sealer::open_file(disk, before.sealer().path(), false).unwrap();
+            assert!(for_copies.has_keys_of(before.sealer()));
         },
     );
 }
@@ -246,9 +248,9 @@ fn a_directory_that_is_deleted_can_be_deleted_again_until_it_is_gone() {
                 assert_eq!(left, [""; 0], "operation {operation}: {}", line(error));
             }
             assert_eq!(
-                disk.files().list(Path::new(KEYS)).unwrap(),
-                [""; 0],
-                "operation {operation}"
+                disk.files().list(Path::new(KEYS)).unwrap().len(),
+                1,
+                "operation {operation}: a copy may need the key"
             );
         },
     );

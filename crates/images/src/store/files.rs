@@ -183,8 +183,8 @@ pub(super) fn tidy(dir: &Path, inner: &Inner) -> Result<(), Error> {
 
 /// Removes a file or directory. A failure only wastes space, so it is just logged.
 fn remove(path: &Path) {
-    if let Err(error) =
-        fs::remove_file(path).or_else(|_| coracle_disk::directories::remove_dir(path))
+    if let Err(error) = coracle_disk::directories::remove_file(path)
+        .or_else(|_| coracle_disk::directories::remove_dir(path))
     {
         tracing::warn!(path = %path.display(), %error, "cannot remove the files of an unused image");
     }

@@ -205,6 +205,7 @@ impl Index {
         if self.journal == Journal::Absent {
             return coracle_disk::write_file(path, &line);
         }
+        coracle_disk::check_not_replaced(path)?;
         let mut file = OpenOptions::new().append(true).open(path)?;
         let length = file.metadata()?.len();
         let written = file.write_all(&line).and_then(|()| file.sync_data());

@@ -54,6 +54,7 @@ impl Manager {
             self,
             &words.join(" "),
             &variables.collect::<Vec<_>>().join(" "),
+            &mounts(launch),
         ))
     }
 
@@ -141,7 +142,33 @@ impl Manager {
     }
 }
 
-fn text(manager: Manager, command: &str, variables: &str) -> String {
+/// Lists the paths whose disks must be mounted before the member starts, and until it has stopped.
+fn mounts(launch: &Launch) -> String {
+    let data_dir = launch.data_dir();
+    let key_file = coracle_disk::shared_key_file(&data_dir).ok().flatten();
+    let key_dir = key_file.and_then(|file| Some(file.parent()?.to_owned()));
+    let paths = [Some(data_dir), key_dir.or_else(crate::connection::key_dir)];
+    let mut words = Vec::new();
+    for path in paths.into_iter().flatten() {
+        // systemd follows no symbolic links here.
+        let target = path.ancestors().find_map(|above| {
+            let target = above.canonicalize().ok()?;
+            (target != above).then_some(target)
+        });
+        let texts = [Some(&path), target.as_ref()]
+            .into_iter()
+            .flatten()
+            .filter_map(|path| path.to_str());
+        words.extend(
+            texts
+                .filter(|text| !text.contains(char::is_control))
+                .map(quoted),
+        );
+    }
+    words.join(" ")
+}
+
+fn text(manager: Manager, command: &str, variables: &str, mounts: &str) -> String {
     // `After` also orders shutdown, so the member exits while the network and Docker Engine are
     // still up. `User` sets HOME.
     let (order, user, target) = match manager {
@@ -157,6 +184,7 @@ fn text(manager: Manager, command: &str, variables: &str) -> String {
 [Unit]
 Description=Coracle, a member of a Kubernetes cluster
 StartLimitIntervalSec=0
+RequiresMountsFor={mounts}
 {order}
 [Service]
 Type=exec
@@ -220,6 +248,7 @@ mod tests {
         let registries = format!("--registries={}", absolute("r.yaml").unwrap().display());
         for part in [
             r#" "--data-dir=/a \"b\" 5%% $$c" "#,
+            r#"RequiresMountsFor="/a \"b\" 5%% $c""#,
             " --listen=7443 --lan ",
             &registries,
         ] {

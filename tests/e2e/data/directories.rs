@@ -1,0 +1,102 @@
+//! Data directories that are copied, missing or replaced, and their keys.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::harness::{Cluster, eventually, finish, program};
+use crate::tests;
+
+tests! {
+    a_copy_starts_after_its_original_got_a_new_key_or_was_deleted: [],
+    a_running_member_warns_of_a_wrong_key_file_and_restores_a_deleted_one: [],
+    no_cluster_is_founded_where_the_data_is_missing_until_the_owner_says_so: [],
+    a_member_stops_and_leaves_a_directory_alone_that_took_the_place_of_its_own: [],
+}
+
+const FIRST_START: &str = "This is the first start of a new, empty cluster";
+const DELETE: [&str; 5] = ["down", "--data-dir", "data", "--delete-data", "--yes"];
+
+fn stopped_with_a_secret() -> Cluster {
+    let mut cluster = Cluster::up();
+    cluster.create("secret/kept", json!({}));
+    assert!(cluster.signal("TERM").success());
+    cluster
+}
+
+#[track_caller]
+fn shell(cluster: &Cluster, script: &str) {
+    let mut command = Command::new("sh");
+    command
+        .args(["-ec", script])
+        .current_dir(cluster.directory());
+    finish(command).ok();
+}
+
+fn a_copy_starts_after_its_original_got_a_new_key_or_was_deleted() {
+    let mut cluster = stopped_with_a_secret();
+    for command in [&["keys", "rotate", "--data-dir", "data"][..], &DELETE] {
+        shell(&cluster, "cp -a data copy");
+        let printed = cluster.coracle(command).ok();
+        shell(&cluster, "rm -rf data; mv copy data");
+        cluster.start(&[]);
+        assert_eq!(cluster.names("secrets"), ["kept"]);
+        assert!(printed.contains("The old key stays in"), "{printed}");
+        cluster.signal("TERM");
+    }
+}
+
+fn a_running_member_warns_of_a_wrong_key_file_and_restores_a_deleted_one() {
+    let mut cluster = Cluster::up();
+    let key_file = fs::read_to_string(cluster.path("data/key-file")).unwrap();
+    fs::write(&key_file, "0".repeat(64)).unwrap();
+    eventually("the status warns", || {
+        let ran = cluster.coracle(&["status"]);
+        let warns = ran.stdout.contains("could not start again");
+        warns.then_some(()).ok_or(ran)
+    });
+    fs::remove_file(&key_file).unwrap();
+    cluster.signal("TERM");
+    cluster.start(&[]);
+}
+
+fn no_cluster_is_founded_where_the_data_is_missing_until_the_owner_says_so() {
+    let mut cluster = stopped_with_a_secret();
+    let listen = format!("{}:0", cluster.ip());
+    // A mount point is an empty directory.
+    for script in ["mv data away", "mkdir data"] {
+        shell(&cluster, script);
+        cluster.begin(program(cluster.directory()), &["up", "--listen", &listen]);
+        assert!(!cluster.wait_for_exit().success());
+        assert!(cluster.output().contains("mount its disk"));
+        let list = ["image", "ls", "--data-dir", "data"];
+        assert!(cluster.coracle(&list).fails().contains("mount its disk"));
+    }
+    shell(&cluster, "rmdir data; mv away data");
+    cluster.start(&[]);
+    assert_eq!(cluster.names("secrets"), ["kept"]);
+    assert!(!cluster.output().contains(FIRST_START));
+
+    for script in ["rm -r data", "true"] {
+        cluster.signal("TERM");
+        shell(&cluster, script);
+        cluster.coracle(&DELETE).ok();
+        cluster.start(&["--listen", &listen]);
+        assert!(cluster.output().contains(FIRST_START));
+    }
+}
+
+fn a_member_stops_and_leaves_a_directory_alone_that_took_the_place_of_its_own() {
+    let real = stopped_with_a_secret();
+    let mut cluster = Cluster::up();
+    fs::rename(real.data_dir(), cluster.path("real")).unwrap();
+    cluster.write("empty.wat", r#"(module (func (export "_start")))"#);
+    shell(&cluster, "cp -a real late; mv data hidden; mv late data");
+
+    // The member may stop before this reaches it.
+    let _ = cluster.coracle(&["image", "import", "empty:1", "empty.wat"]);
+    assert!(!cluster.wait_for_exit().success());
+    assert!(cluster.output().contains("is no longer the data directory"));
+    shell(&cluster, "diff -r real data");
+}
