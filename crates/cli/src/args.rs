@@ -660,6 +660,9 @@ pub(crate) struct Kubeconfig {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Down {
+    /// Stop the members on all machines, after their pods have saved their data
+    #[arg(long, conflicts_with = "delete_data")]
+    pub(crate) all: bool,
     /// Also delete the cluster's data, including the files of its claims
     #[arg(long)]
     pub(crate) delete_data: bool,

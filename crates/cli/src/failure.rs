@@ -18,6 +18,12 @@ pub(crate) fn exit_code(error: &Error) -> u8 {
     context.map_or(1, |context| context.code)
 }
 
+/// Fails if there are any problems, with a line for each.
+pub(crate) fn if_any(problems: &[String]) -> Result<(), Error> {
+    anyhow::ensure!(problems.is_empty(), "{}", problems.join("\n"));
+    Ok(())
+}
+
 /// Joins an error and its causes. The text is one line, unless a cause has several.
 fn describe(error: &Error) -> String {
     let mut text = String::new();

@@ -78,6 +78,12 @@ pub fn is_worker(cluster: &Cluster) -> bool {
     cluster.server().replica.is_worker
 }
 
+/// Like [`Cluster::shutdown`], but returns a message for everything that could not be saved.
+pub async fn shut_down(cluster: Cluster) -> Vec<String> {
+    let unsaved = cluster.members.shutdown().await;
+    unsaved.iter().map(ToString::to_string).collect()
+}
+
 /// Waits until [`Cluster::token`] differs from `known`. [`Cluster::ca_certificate`] changes with
 /// it.
 pub async fn until_keys_change(cluster: &Cluster, known: &str) {

@@ -493,8 +493,8 @@ impl Cluster {
         let mut orders = self.members.process.orders.1.lock().await;
         while let Some(order) = orders.recv().await {
             let (id, done) = match order {
-                MemberCommand::Stop(id) => {
-                    self.member(id.0).stop().await;
+                MemberCommand::Stop(id, reply) => {
+                    self.members.stop_for_client(id, reply).await;
                     (id, Ok(()))
                 }
                 MemberCommand::Start(id) => (id, self.member(id.0).start().await),

@@ -3,6 +3,7 @@
 
 pub mod admission;
 pub(crate) mod autopilot;
+pub mod dependents;
 pub mod join_token;
 pub(crate) mod members;
 mod peer_table;

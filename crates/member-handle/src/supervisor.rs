@@ -4,13 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use coracle_raft::MemberId;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// A command to the embedding program about one of its members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum MemberCommand {
-    Stop(MemberId),
+    /// Stop a member. The channel first gets a message for everything that it could not save.
+    Stop(MemberId, oneshot::Sender<Vec<String>>),
     /// Restart a stopped member.
     Start(MemberId),
 }

@@ -374,6 +374,7 @@ impl Process {
             ),
             nodes: Arc::clone(nodes),
             peers: Arc::clone(peers),
+            unsaved: tokio::sync::OnceCell::new(),
         })
     }
 

@@ -30,6 +30,7 @@ use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_node_driver::node::NodeMessage;
 use coracle_peers::presence;
 use coracle_server::http::HttpServer;
+use coracle_volume_driver::Unsaved;
 
 use self::faults::ActiveFaults;
 use self::reboots::Reboots;
@@ -299,7 +300,12 @@ impl MemberSet {
     }
 
     /// Lets the pods save their data, and other machines take over.
-    async fn prepare_shutdown(&self) {
+    async fn prepare_shutdown(&self) -> Vec<Unsaved> {
+        // A cluster in memory has no other machines, and its claims end with it. One that has
+        // already stopped has failed, or has given the outcome to the client that stopped it.
+        if self.process.directory.is_none() || self.process.shutdown.is_cancelled() {
+            return Vec::new();
+        }
         let single = self
             .running
             .read()
@@ -309,18 +315,16 @@ impl MemberSet {
         // Transferring leadership only helps if the other members outlive this process. A paused
         // member would never answer.
         if let Some(server) = single.filter(|it| self.process.is_single() && !is_paused(it)) {
-            server.api.hand_over().await;
+            server.api.hand_over().await
         } else {
-            self.process.nodes.save_claims().await;
+            self.server().api.save_claims().await
         }
     }
 
     /// Stops all members, and waits until their logs are written and their containers removed.
-    pub async fn shutdown(&self) {
-        // A cluster in memory has no other machines, and its claims end with it.
-        if self.process.directory.is_some() {
-            self.prepare_shutdown().await;
-        }
+    /// Returns what could not be saved, which is also logged.
+    pub async fn shutdown(&self) -> Vec<Unsaved> {
+        let unsaved = self.prepare_shutdown().await;
         self.process.shutdown.cancel();
         let members = std::mem::take(&mut *self.running.write());
         let stopping = members
@@ -341,6 +345,7 @@ impl MemberSet {
         self.process.images.release();
         self.process.nodes.replicated.remove_temporary_directory();
         self.remove_virtual_disks();
+        unsaved
     }
 
     /// The server of a member. Fails with [`ErrorKind::Stopped`] if the member is not running.
@@ -396,9 +401,18 @@ impl MemberSet {
 
     /// Hands over a member's volumes and leadership, stops it, and waits for it to finish.
     pub async fn stop(&self, id: MemberId) {
-        if let Ok(server) = self.server_of(id) {
-            server.api.hand_over().await;
-        }
+        let (reply, _) = oneshot::channel();
+        self.stop_for_client(id, reply).await;
+    }
+
+    /// Like [`Self::stop`]. The reply comes early, because this member may have to deliver it.
+    pub async fn stop_for_client(&self, id: MemberId, reply: oneshot::Sender<Vec<String>>) {
+        let unsaved = match self.server_of(id) {
+            Ok(server) => server.api.hand_over().await,
+            Err(_) => Vec::new(),
+        };
+        // The client may have gone away.
+        let _ = reply.send(unsaved.iter().map(ToString::to_string).collect());
         let _ = self.end(id).await;
     }
 

@@ -21,7 +21,7 @@ use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_runtime::budget::Budgets;
 use coracle_runtime::{ContainerId, ImageError, Runtime, RuntimeCommand, RuntimeEvent};
-use coracle_volume_driver::VolumeHosts;
+use coracle_volume_driver::{Unsaved, VolumeHosts};
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
@@ -117,25 +117,23 @@ impl Nodes {
 
     /// Terminates a node's pods that have a claim, and waits for them to exit. Call it before the
     /// node's volumes stop, because many programs save their data only now.
-    pub async fn stop_pods(&self, node: &str) {
-        let Some(queue) = self.loops.read().get(node).cloned() else {
-            return;
-        };
+    pub async fn stop_pods(&self, node: &str) -> Option<Unsaved> {
+        let queue = self.loops.read().get(node).cloned()?;
         let (waiter, stopped) = oneshot::channel();
         // A loop that has ended drops the message, which ends the wait too.
         let _ = queue.send(NodeMessage::StopPods(waiter));
         let waiting = tokio::time::timeout(SHUTDOWN_GRACE_MAX + KILL_WAIT, stopped);
-        if waiting.await.is_err() {
-            tracing::warn!(node, "some pods with claims have not exited in time");
-        }
+        let node = node.to_owned();
+        waiting.await.is_err().then_some(Unsaved::OwnPods { node })
     }
 
     /// Prepares an orderly stop of all members of this process: the pods save their data, and then
     /// the replicated volumes make it durable.
-    pub async fn save_claims(&self) {
+    pub async fn save_claims(&self) -> Vec<Unsaved> {
         let nodes: Vec<String> = self.loops.read().keys().cloned().collect();
-        join_all(nodes.iter().map(|node| self.stop_pods(node))).await;
-        self.replicated.flush().await;
+        let late = join_all(nodes.iter().map(|node| self.stop_pods(node))).await;
+        let uncommitted = self.replicated.flush().await;
+        late.into_iter().flatten().chain(uncommitted).collect()
     }
 
     /// Removes a node and its routes.

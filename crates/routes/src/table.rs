@@ -297,11 +297,31 @@ routes! {
         may_revoke_caller: true,
     }
     /// Stops a member.
-    StopMember: POST "/members/stop" (MemberParameters, NoBody) -> Json<Empty> {}
+    StopMember: POST "/members/stop" (MemberParameters, NoBody) -> Json<StopReport> {}
     /// Starts a stopped member that shares this process.
     StartMember: POST "/members/start" (MemberParameters, NoBody) -> Json<Empty> {}
     /// Stops this process. A leader first hands its leadership over.
     Shutdown: POST "/shutdown" ((), NoBody) -> Json<Empty> {
+        consistency: Consistency::Local,
+        is_served_by_workers: true,
+    }
+    /// Lets pods save and other members take over, and reports what was not saved.
+    ///
+    /// The process then stops on a request to shut down, or after five seconds.
+    PrepareShutdown: POST "/shutdown/prepare" ((), NoBody) -> Json<StopReport> {
+        consistency: Consistency::Local,
+        is_served_by_workers: true,
+    }
+    /// Lets the pods of all members save, and then stops the other members.
+    ///
+    /// The process then stops on a request to shut down, or after five seconds.
+    PrepareClusterShutdown: POST "/shutdown/cluster" ((), NoBody) -> Json<StopReport> {
+        consistency: Consistency::Local,
+    }
+    /// Lets this member's pods save. The member that shuts the cluster down sends this.
+    ///
+    /// The process then stops on a request to shut down, or after a minute.
+    SaveClaims: POST "/shutdown/save" ((), NoBody) -> Json<StopReport> {
         consistency: Consistency::Local,
         is_served_by_workers: true,
     }

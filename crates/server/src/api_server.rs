@@ -29,8 +29,8 @@ use coracle_peers::transfer::Link;
 use coracle_raft::{MemberId, Membership};
 use coracle_routes::types::VolumeList;
 use coracle_store::View;
-use coracle_volume_driver::{VolumeHost, list_volumes};
-use futures_util::future::BoxFuture;
+use coracle_volume_driver::{Unsaved, VolumeHost, list_volumes};
+use futures_util::future::{BoxFuture, join};
 use parking_lot::Mutex;
 
 use crate::databases::Databases;
@@ -55,6 +55,8 @@ pub struct ApiServer {
     /// The data sources for the metrics API.
     pub nodes: Arc<Nodes>,
     pub peers: Arc<Peers>,
+    /// Set once the member is ready to stop.
+    pub unsaved: tokio::sync::OnceCell<Vec<Unsaved>>,
 }
 
 /// Returns the requester for a client, whose writes depend on its credential.
@@ -138,14 +140,48 @@ impl ApiServer {
         Box::pin(list_volumes(view, &self.nodes.replicated, &self.peers))
     }
 
-    /// Prepares an orderly stop while the other members keep running. This member's pods save their
-    /// data, and then the others take over its volumes and its leadership.
-    pub async fn hand_over(&self) {
-        self.nodes.stop_pods(&self.data_plane.node).await;
-        if let Some(host) = self.volume_host() {
-            host.hand_over().await;
-        }
-        self.replica.hand_over().await;
+    /// Prepares an orderly stop while the other members keep running. The pods that need this
+    /// member save their data, and then the others take over its volumes and its leadership.
+    pub fn hand_over(&self) -> BoxFuture<'_, Vec<Unsaved>> {
+        self.prepare_stop_once(Box::pin(async {
+            let own_pods = self.nodes.stop_pods(&self.data_plane.node);
+            let mut unsaved = Vec::new();
+            if let Some(host) = self.volume_host() {
+                let own = async {
+                    unsaved.extend(own_pods.await);
+                    unsaved.extend(host.stop_writing().await);
+                };
+                let others = host.wait_for_dependents(&self.replica, &self.nodes.replicated);
+                let ((), of_others) = join(own, others).await;
+                unsaved.extend(of_others);
+                host.hand_over().await;
+            } else {
+                unsaved.extend(own_pods.await);
+            }
+            self.replica.hand_over().await;
+            unsaved
+        }))
+    }
+
+    /// Prepares an orderly stop of all members, in which none takes over from another.
+    pub fn save_claims(&self) -> BoxFuture<'_, Vec<Unsaved>> {
+        self.prepare_stop_once(Box::pin(self.nodes.save_claims()))
+    }
+
+    /// Several requests and signals may ask for one stop. All get the outcome of the first, because
+    /// a repetition would find nothing left to lose.
+    fn prepare_stop_once<'a>(
+        &'a self,
+        steps: BoxFuture<'a, Vec<Unsaved>>,
+    ) -> BoxFuture<'a, Vec<Unsaved>> {
+        let logged = async {
+            let unsaved = steps.await;
+            for problem in &unsaved {
+                tracing::warn!("{problem}");
+            }
+            unsaved
+        };
+        Box::pin(async { self.unsaved.get_or_init(|| logged).await.clone() })
     }
 
     /// The publisher of this member's token.

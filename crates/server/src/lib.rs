@@ -29,5 +29,6 @@ pub mod http;
 pub mod limits;
 pub mod member_health;
 mod peer_routes;
+mod shutdown;
 mod tunnel;
 mod workers;

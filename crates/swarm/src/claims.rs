@@ -6,7 +6,9 @@ use std::time::Duration;
 use coracle_api::ObjectKey;
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
 use coracle_api::storage::{MOVE, MOVE_FAILED, Move};
+use coracle_base::Instant;
 use coracle_engine::Input;
+use coracle_engine::membership::dependents::SAVE_WAIT;
 use coracle_node::SHUTDOWN_GRACE_MAX;
 use coracle_raft::MemberId;
 use coracle_volume::placement::{COPIES, NodeState, Observed};
@@ -38,13 +40,15 @@ impl TestCluster {
         let m = self.world.index_of(member);
         // A paused process handles the signal when it resumes.
         self.run_until(|c| !c.world.members[m].is_behind(c.world.now.mono));
+        let announced = self.world.now.mono;
+        self.world.announce_stop(m);
         if self.world.has_mutation(Mutation::VolumesStopFirst) {
-            self.stop_volumes(m);
+            self.stop_volumes(m, announced);
             self.world.close_copies(m);
             self.stop_pods(m);
         } else {
             self.stop_pods(m);
-            self.stop_volumes(m);
+            self.stop_volumes(m, announced);
         }
         self.world.send_input(m, Input::HandOver);
         self.wait_at_most(HAND_OVER_WAIT, |world| !world.members[m].leads());
@@ -58,9 +62,11 @@ impl TestCluster {
         self.run_until_within(SHUTDOWN_GRACE_MAX, |c| c.world.has_stopped_pods(m));
     }
 
-    fn stop_volumes(&mut self, m: usize) {
+    fn stop_volumes(&mut self, m: usize, announced: Instant) {
         self.world.flush_copies(m);
         self.wait_at_most(FLUSH_WAIT, |world| world.are_copies_flushed(m));
+        self.world.stop_writing(m);
+        self.wait_at_most(SAVE_WAIT, |world| !world.has_dependents(m, announced));
         self.world.hand_over_copies(m);
         self.wait_at_most(HAND_OVER_WAIT, |world| world.have_copies_handed_over(m));
         self.wait_at_most(DEMOTION_WAIT, |world| !world.is_needed_by_a_primary(m));
@@ -71,13 +77,17 @@ impl TestCluster {
         while !holds(&self.world) && self.world.step(until) {}
     }
 
-    /// Shuts down a member of a healthy cluster. What its programs write on their stop signal must
-    /// then be as safe as a synced write.
-    pub(crate) fn shut_down_without_loss(&mut self, member: MemberId) {
-        let m = self.world.index_of(member);
-        let claims = self.world.replication.claims_written_on(m);
+    /// Shuts down members of a healthy cluster, one after another. What their programs write on
+    /// their stop signal must then be as safe as a synced write.
+    pub(crate) fn shut_down_without_loss(&mut self, members: &[MemberId]) {
+        let indexes = members.iter().map(|member| self.world.index_of(*member));
+        let claims: Vec<String> = indexes
+            .flat_map(|m| self.world.replication.claims_written_on(m))
+            .collect();
         self.world.replication.saves.clear();
-        self.shut_down(member);
+        for member in members {
+            self.shut_down(*member);
+        }
         for claim in claims {
             match self.world.replication.saves.get(&claim).cloned() {
                 Some(Ok(written)) => self.world.promise(&claim, written),

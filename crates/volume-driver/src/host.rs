@@ -2,11 +2,11 @@
 //! systems.
 
 mod follow;
+mod stop;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::TryRecvError;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -25,21 +25,15 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use self::follow::Failure;
+pub use self::stop::Unsaved;
 use crate::backend::PointInTime;
 use crate::files::CopyFiles;
-use crate::running::{Request, RunningCopy};
+use crate::running::RunningCopy;
 use crate::status::CopyStatus;
 use crate::threads::Threads;
 
 /// How long a mount waits for the host to see the placement that its caller has already seen.
 const PLACEMENT_WAIT: Duration = Duration::from_secs(2);
-/// How long a stopping node waits for its last changes, and then for other nodes to take over.
-const FLUSH_WAIT: Duration = Duration::from_secs(5);
-const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
-/// How long it waits for primaries to take over its votes. Their volumes stop if they have not.
-const DEMOTION_WAIT: Duration = Duration::from_secs(10);
-/// How often it looks whether they have.
-const STOP_POLL: Duration = Duration::from_millis(5);
 /// The time between two attempts to read the directory of copies.
 const LIST_RETRY: Duration = Duration::from_secs(5);
 
@@ -139,44 +133,6 @@ impl VolumeHost {
             *self.is_closed.write() = true;
         } else {
             self.blocking(Self::close).await;
-        }
-    }
-
-    /// Waits, for a limited time, until a majority has the changes that were not synced.
-    pub(crate) async fn flush(&self) {
-        let copies = self.all();
-        let mut syncs: Vec<Request> = copies.iter().filter_map(RunningCopy::flush).collect();
-        let is_waiting =
-            |sync: &Request| matches!(sync.response.try_recv(), Err(TryRecvError::Empty));
-        let is_flushed = move || {
-            syncs.retain(is_waiting);
-            syncs.is_empty()
-        };
-        if !until(FLUSH_WAIT, is_flushed).await {
-            tracing::warn!("the last changes to a replicated volume have not reached a majority");
-        }
-    }
-
-    /// Flushes the volumes, stops writing, and tells the cluster to go on without this node, so
-    /// that nobody waits for a timeout. Call it before the member stops while the others run.
-    pub async fn hand_over(&self) {
-        self.flush().await;
-        let mut copies = self.all();
-        copies.retain(|copy| copy.reaches_another());
-        for copy in &copies {
-            copy.step(Input::Stop);
-        }
-        // This is best effort. Otherwise the others notice the silence a few seconds later.
-        until(HAND_OVER_WAIT, || {
-            copies.iter().all(|copy| copy.has_handed_over())
-        })
-        .await;
-        let is_needed =
-            |copy: &Arc<RunningCopy>| copy.is_needed_by_primary() && copy.reaches_another();
-        if !until(DEMOTION_WAIT, || !copies.iter().any(is_needed)).await {
-            tracing::warn!(
-                "a replicated volume still needs this node's vote, and waits for its return"
-            );
         }
     }
 
@@ -298,16 +254,4 @@ impl Drop for VolumeHost {
     fn drop(&mut self) {
         self.end();
     }
-}
-
-/// Waits until a condition holds, and returns `false` if the time has run out first.
-async fn until(limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
-    let deadline = tokio::time::Instant::now() + limit;
-    while !holds() {
-        if tokio::time::Instant::now() >= deadline {
-            return false;
-        }
-        tokio::time::sleep(STOP_POLL).await;
-    }
-    true
 }

@@ -10,7 +10,7 @@ use coracle_volume::Volumes;
 use parking_lot::{Mutex, RwLock};
 use tempfile::TempDir;
 
-use crate::{VirtualVolumes, VolumeHost};
+use crate::{Unsaved, VirtualVolumes, VolumeHost};
 
 /// Lets other parts of the process look up each node's host by the node's name.
 #[derive(Debug, Default)]
@@ -47,11 +47,13 @@ impl VolumeHosts {
 
     /// Waits, for a limited time, until the changes that were not synced are durable. Call it
     /// before an orderly stop of all members.
-    pub async fn flush(&self) {
+    pub async fn flush(&self) -> Vec<Unsaved> {
         let hosts: Vec<Arc<VolumeHost>> = self.hosts.read().values().cloned().collect();
+        let mut unsaved = Vec::new();
         for host in hosts {
-            host.flush().await;
+            unsaved.extend(host.flush().await);
         }
+        unsaved
     }
 
     /// Registers a host at once, and returns the task that runs it until its member stops.

@@ -85,6 +85,8 @@ struct State {
     machine: Option<VolumeCopy>,
     has_failed: bool,
     placement: Placement,
+    /// `NAMESPACE/NAME`.
+    claim: String,
     members: BTreeMap<String, MemberId>,
     /// The nodes that the machine takes for unreachable.
     unreachable: BTreeSet<String>,
@@ -139,6 +141,7 @@ impl RunningCopy {
             machine: Some(machine),
             has_failed: false,
             placement: placement.clone(),
+            claim: String::new(),
             members: BTreeMap::new(),
             unreachable: BTreeSet::new(),
             congested: BTreeSet::new(),
@@ -173,6 +176,7 @@ impl RunningCopy {
         self.capacity.store(volume.capacity, Ordering::Relaxed);
         let mut state = self.state.lock();
         state.published = volume.report.as_ref().map(|report| report.state);
+        state.claim.clone_from(&volume.claim);
         let has_other_members = state.members != volume.members;
         state.members.clone_from(&volume.members);
         let input = if state.placement == volume.placement {
@@ -304,6 +308,19 @@ impl RunningCopy {
     pub(crate) fn flush(self: &Arc<Self>) -> Option<Request> {
         let session = self.state.lock().mount.as_ref()?.0;
         Some(self.request(|wait| Input::Sync(wait, session)))
+    }
+
+    pub(crate) fn claim(&self) -> String {
+        self.state.lock().claim.clone()
+    }
+
+    pub(crate) fn is_writer(&self) -> bool {
+        self.state.lock().placement.writer == Some(self.name.identity.copy)
+    }
+
+    /// Returns the nodes of the other copies whose link is down.
+    pub(crate) fn unreachable(&self) -> BTreeSet<String> {
+        self.state.lock().unreachable.clone()
     }
 
     /// Returns whether the link to any other copy is up.

@@ -31,7 +31,7 @@ pub struct CopyStatus {
     pub(crate) applied: u64,
     /// The bytes that count toward the claim's size.
     pub(crate) used: u64,
-    #[serde(skip)]
+    /// The size of the changes that the copy has accepted as the writer, and not yet committed.
     pub(crate) pending_bytes: u64,
     #[serde(skip)]
     pub(crate) missing_blocks: u64,
@@ -84,7 +84,7 @@ fn last_reported(volume: &ReplicatedVolume, copy: &PlacedCopy) -> Option<Reporte
     observed.report_of(copy).map(|report| report.state)
 }
 
-async fn ask(
+pub(crate) async fn ask(
     node: String,
     hosts: &VolumeHosts,
     peers: &Peers,

@@ -104,6 +104,7 @@ pub struct VolumeCopy {
     reclaim: Reclaim,
     transfers: Transfers,
     repair: Repair,
+    stops_soon: bool,
     is_stopping: bool,
     reported: Option<Report>,
     out: Vec<Output>,
@@ -228,6 +229,7 @@ impl VolumeCopy {
             reclaim: Reclaim::default(),
             transfers: Transfers::default(),
             repair: Repair::new(now, &limits, &mut rng),
+            stops_soon: false,
             is_stopping: false,
             reported: None,
             out: Vec::new(),
@@ -277,6 +279,7 @@ impl VolumeCopy {
             }
             Input::Pin(wait) => self.wait_for(wait, Goal::Pin),
             Input::Unpin(wait) => self.checkpoints.unpin(wait),
+            Input::AnnounceStop => self.stops_soon = true,
             Input::Stop => {
                 self.is_stopping = true;
                 self.flush_and_end_session();
@@ -389,6 +392,7 @@ impl VolumeCopy {
             blocked: self.is_blocked(),
             full: self.disk_error() == Some(FileError::Full),
             lacks_descriptors: false,
+            stops_soon: self.stops_soon,
         }
     }
 

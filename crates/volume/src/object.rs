@@ -3,7 +3,7 @@
 
 mod example;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::storage::{
     DIRECTORY, FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, PLACEMENT,
@@ -16,7 +16,7 @@ use coracle_api::{Fields, Object};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::placement::{Demand, NodeState, Observed, Placement, Report};
+use crate::placement::{Demand, NodeState, Observed, Pause, Placement, Report};
 
 /// The prefix of the annotations that hold the nodes' reports. Each node has its own, so that their
 /// merge patches never conflict.
@@ -106,6 +106,17 @@ impl ReplicatedVolume {
     /// Returns the current epoch if this node is the writer.
     pub fn epoch_on(&self, node: &str) -> Option<u64> {
         (self.placement.writer_node() == Some(node)).then_some(self.placement.epoch)
+    }
+
+    /// Returns [`Placement::pause`] according to the reports and the nodes that the caller cannot
+    /// reach. The Nodes' conditions would lag by most of a minute.
+    pub fn pause(&self, unreachable: &BTreeSet<String>) -> Option<Pause> {
+        self.placement.pause(&self.observe(|node| {
+            Some(NodeState {
+                ready: !unreachable.contains(node),
+                ..NodeState::default()
+            })
+        }))
     }
 
     /// Returns the placement in which `node` has the copies that [`release_node_name`] has marked,

@@ -112,6 +112,9 @@ pub struct Report {
     /// Whether the copy is stalled because its namespace has used up the node's file descriptors.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_descriptors: bool,
+    /// Whether the copy's node has begun to shut down. See [`Pause`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stops_soon: bool,
 }
 
 impl Report {
@@ -128,6 +131,7 @@ impl Report {
             blocked: false,
             full: false,
             lacks_descriptors: false,
+            stops_soon: false,
         }
     }
 }
@@ -235,6 +239,16 @@ pub enum Outage {
     NoLeader,
     #[error("its writer on {node} makes no progress")]
     Blocked { node: String },
+}
+
+/// A time in which a volume lacks its majority because a node was shut down on purpose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pause {
+    /// That node still votes, and waits for the volume's pods to save their data and exit.
+    Imminent,
+    /// The majority is gone, so no pod starts. One that still runs is left alone, because it could
+    /// not save what it has in memory.
+    InEffect,
 }
 
 /// What a node must do about a volume.

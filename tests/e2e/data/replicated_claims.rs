@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, Notes, Options, eventually, eventually_within, machines};
+use serde_json::json;
+
+use crate::harness::{Cluster, Notes, Options, eventually, eventually_within, machines, program};
 use crate::tests;
 
 tests! {
+    a_pod_saves_however_all_machines_are_stopped: [WasmTargets, Members(3)],
+    a_stop_that_cannot_commit_the_last_changes_fails: [WasmTargets, Members(2)],
     a_pod_saves_before_its_claim_moves_in_a_shutdown_a_drain_and_a_removal: [Kubectl, WasmTargets, Members(3)],
     status_and_why_show_the_copies_and_name_a_claim_that_has_only_one: [WasmTargets, Members(3)],
     a_member_that_stops_hands_over_its_claim_and_its_copy_is_rebuilt_after_its_removal: [WasmTargets, Members(4)],
@@ -50,6 +54,83 @@ fn until_printed(cluster: &Cluster, arguments: &[&str], text: &str) {
             Err(ran)
         }
     });
+}
+
+/// Waits for the machines to exit, and starts them together, because each waits for a majority.
+fn restart(machines: &mut [Cluster]) {
+    for machine in &mut *machines {
+        assert!(machine.wait_for_exit().success(), "{}", machine.output());
+    }
+    for machine in &mut *machines {
+        machine.begin(program(machine.directory()), &["up"]);
+    }
+    machines.iter_mut().for_each(Cluster::until_up);
+}
+
+fn a_pod_saves_however_all_machines_are_stopped() {
+    let mut all = three();
+    let notes = Notes::start_with_hook(&all[0], "notes", "c", "saved");
+    // A replacement on another node would add words of its own.
+    for node in ["node/a", "node/b"] {
+        all[0].patch(node, json!({"spec": {"unschedulable": true}}));
+    }
+    let until_saved = |all: &[Cluster], times: usize| {
+        notes.until_served(&all[0], &vec!["saved"; times]);
+        until_printed(
+            &all[0],
+            &["why", "pvc/notes"],
+            "has 3 of 3 copies available",
+        );
+    };
+
+    for machine in &all {
+        machine.coracle(&["down"]).ok();
+    }
+    restart(&mut all);
+    until_saved(&all, 1);
+
+    // The pod's own machine keeps running.
+    for name in ["a", "b"] {
+        all[2].coracle(&["members", "stop", name]).ok();
+    }
+    restart(&mut all[..2]);
+    until_saved(&all, 2);
+
+    for machine in &all {
+        machine.send_signal("TERM");
+    }
+    restart(&mut all);
+    until_saved(&all, 3);
+
+    let mut worker = all[0].joined(&machines::token(&all[0]), &["--name", "d", "--worker"]);
+    let printed = all[1].coracle(&["down", "--all"]).ok();
+    assert_eq!(printed, "Coracle has stopped on all machines.\n");
+    assert!(worker.wait_for_exit().success());
+    restart(&mut all);
+    until_saved(&all, 4);
+}
+
+fn a_stop_that_cannot_commit_the_last_changes_fails() {
+    let [mut a, mut b] = two();
+    let notes = Notes::start_with_hook(&a, "notes", "b", "saved");
+    // The hook will block for the whole grace period.
+    let pod = json!({"terminationGracePeriodSeconds": 2, "nodeName": "b"});
+    a.patch(
+        "statefulset/notes",
+        json!({"spec": {"template": {"spec": pod}}}),
+    );
+    a.wait(
+        "the pod is replaced",
+        "/api/v1/namespaces/default/pods/notes-0",
+        |pod| pod["spec"]["terminationGracePeriodSeconds"] == 2,
+    );
+    notes.until_served(&a, &["saved"]);
+    a.kill();
+    let error = b.coracle(&["down", "--all"]).fails();
+    assert!(error.contains("default/notes have not reached"), "{error}");
+    assert!(error.contains("a may still be running"), "{error}");
+    // Otherwise systemd would start the member again.
+    assert!(b.wait_for_exit().success());
 }
 
 fn a_pod_saves_before_its_claim_moves_in_a_shutdown_a_drain_and_a_removal() {

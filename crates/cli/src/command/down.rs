@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use coracle_disk::DirectoryRecord;
-use coracle_routes::table::Shutdown;
+use coracle_routes::table::{PrepareClusterShutdown, PrepareShutdown, Shutdown};
+use coracle_routes::types::StopReport;
+use http::StatusCode;
 
 use super::claims;
 use crate::args::Down;
@@ -21,6 +23,15 @@ pub(super) use resolve::command;
 
 /// How long the member may take to close its API. That includes its pods' grace period.
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long it may take to prepare its stop. Its own time limits add up to less.
+const PREPARE_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// The members that a command stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    Machine,
+    Cluster,
+}
 
 pub(crate) async fn run(down: Down) -> Result<()> {
     let path = kubeconfig::path(down.selector.kubeconfig.as_deref())?;
@@ -34,6 +45,9 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         running,
         context,
     } = resolve::resolve(&down, &path, &default)?;
+    if down.all && running.is_none() {
+        bail!("no member is running on this machine; run `coracle down --all` where one is");
+    }
     let named = data_dir.as_deref().filter(|_| down.delete_data);
     let record = named
         .zip(connection::key_dir())
@@ -62,6 +76,7 @@ pub(crate) async fn run(down: Down) -> Result<()> {
             bail!("nothing was done; pass --yes to delete {directory} without confirmation");
         }
     }
+    let mut problems = Vec::new();
     if let Some(entry) = &running {
         if data_dir.is_none() {
             let claims = claims::all(&Connection::to(entry)?).await;
@@ -70,7 +85,12 @@ pub(crate) async fn run(down: Down) -> Result<()> {
                 &claims,
             );
         }
-        stop(entry, data_dir.as_deref()).await?;
+        let scope = if down.all {
+            Scope::Cluster
+        } else {
+            Scope::Machine
+        };
+        problems = stop(entry, data_dir.as_deref(), scope).await?;
     }
     if let Some(context) = context {
         full_disk::tolerate(
@@ -79,11 +99,17 @@ pub(crate) async fn run(down: Down) -> Result<()> {
             "The context was not removed.",
         )?;
     }
-    print_line(if running.is_some() {
+    print_line(if down.all && problems.is_empty() {
+        "Coracle has stopped on all machines."
+    } else if running.is_some() {
         "Coracle has stopped on this machine."
     } else {
         "No cluster was running."
     });
+    if to_delete.is_some() && !problems.is_empty() {
+        problems.push("the data was not deleted".into());
+    }
+    crate::failure::if_any(&problems)?;
     if let Some(directory) = to_delete {
         delete(directory).await?;
     }
@@ -102,22 +128,57 @@ fn confirm_missing(down: &Down, directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Stops a process. If it has a data directory, also waits for it to finish cleaning up.
-pub(super) async fn stop(entry: &Entry, data_dir: Option<&Path>) -> Result<()> {
+/// Stops a process, and returns the problems that it reports. If it has a data directory, also
+/// waits for it to finish cleaning up.
+pub(super) async fn stop(
+    entry: &Entry,
+    data_dir: Option<&Path>,
+    scope: Scope,
+) -> Result<Vec<String>> {
     let connection = Connection::to(entry)?;
     if let Some(directory) = data_dir.filter(|directory| server_file::read(directory).is_some()) {
         // An unresponsive member may be shutting down, or may just be slow.
         if server_file::running(directory).await?.is_none() {
-            return Ok(());
+            if scope == Scope::Cluster {
+                bail!("this member has just stopped; run `coracle down --all` on another");
+            }
+            return Ok(Vec::new());
         }
     }
-    connection.call(Shutdown, &(), &()).await?;
+    let problems = prepare(&connection, scope).await?;
+    // A prepared process may exit before it has responded.
+    if let Err(error) = connection.call(Shutdown, &(), &()).await
+        && connection.is_alive().await
+    {
+        return Err(error);
+    }
     until_gone(&connection).await?;
     if let Some(directory) = data_dir {
         // The process removes its containers after it has closed its API.
         server_file::running(directory).await?;
     }
-    Ok(())
+    Ok(problems)
+}
+
+/// Waits until the pods have saved their data.
+async fn prepare(connection: &Connection, scope: Scope) -> Result<Vec<String>> {
+    let preparing = async {
+        if scope == Scope::Cluster {
+            return connection.call(PrepareClusterShutdown, &(), &()).await;
+        }
+        let response = connection.call_unchecked(PrepareShutdown, &(), &()).await?;
+        match response.status() {
+            // The member runs an earlier version, as it does during an upgrade.
+            StatusCode::NOT_FOUND | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE => {
+                Ok(StopReport::default())
+            }
+            _ => connection::decode::<PrepareShutdown>(response),
+        }
+    };
+    let report = tokio::time::timeout(PREPARE_TIMEOUT, preparing)
+        .await
+        .context("the member has not said whether its pods have saved their data")??;
+    Ok(report.problems)
 }
 
 async fn until_gone(connection: &Connection) -> Result<()> {

@@ -40,15 +40,12 @@ pub(crate) async fn run(members: Members) -> Result<()> {
         Some(MembersCommand::Stop(one)) => {
             let id = id_of(&one).await?;
             let selector = one.selector;
-            warn_of_stop(&connection::connect(&selector).await?, id).await?;
-            change(
-                StopMember,
-                id,
-                &selector,
-                &format!("member {id} did not stop"),
-                |member| !member.is_running(),
-            )
-            .await?;
+            let connection = connection::connect(&selector).await?;
+            warn_of_stop(&connection, id).await?;
+            let report = connection.call(StopMember, &named(id), &()).await?;
+            crate::failure::if_any(&report.problems)?;
+            let message = format!("member {id} did not stop");
+            until_changed(&connection, id, &message, |member| !member.is_running()).await?;
             print_line(&format!("Member {id} is stopped."));
             if let Some(hint) = switch_hint(id, &selector).await {
                 note(&hint);
@@ -429,9 +426,18 @@ async fn change(
 ) -> Result<()> {
     let connection = connection::connect(selector).await?;
     connection.call(operation, &named(id), &()).await?;
+    until_changed(&connection, id, message, is_done).await
+}
+
+async fn until_changed(
+    connection: &Connection,
+    id: u64,
+    message: &str,
+    is_done: impl Fn(&Member) -> bool,
+) -> Result<()> {
     for _ in 0..POLLS_MAX {
         // Ignore errors, because the responding member may be the one that is stopping.
-        if let Ok(members) = read(&connection).await
+        if let Ok(members) = read(connection).await
             && members
                 .iter()
                 .any(|member| member.id == id && is_done(member))

@@ -163,7 +163,7 @@ async fn stop(cluster: Cluster) -> Result<()> {
         interrupted().await;
     };
     tokio::select! {
-        () = cluster.shutdown() => Ok(()),
+        problems = cli::shut_down(cluster) => crate::failure::if_any(&problems),
         () = second_signal => bail!("the shutdown was interrupted; the next `coracle up` takes over the remaining containers"),
     }
 }

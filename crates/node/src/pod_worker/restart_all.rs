@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use coracle_base::Instant;
 
-use super::{Context, EventType, PodWorker, Role, Step, reasons};
+use super::{
+    Context, EventType, MIN_SIDECAR_GRACE, PodWorker, Role, Step, StopReason, Verdict, reasons,
+};
+use crate::SHUTDOWN_GRACE_MAX;
 use crate::restart::CrashLoop;
 
 /// The state of a pod's restarts.
@@ -23,6 +26,8 @@ pub(super) struct RestartAll {
     pub(super) has_happened: bool,
     /// Whether the volumes are set up again before the pod starts over.
     remounts: bool,
+    /// The end of the grace period, while the containers save their data before the restart.
+    saves_until: Option<Instant>,
 }
 
 impl RestartAll {
@@ -32,6 +37,7 @@ impl RestartAll {
             until: None,
             has_happened: false,
             remounts: false,
+            saves_until: None,
         }
     }
 }
@@ -39,6 +45,9 @@ impl RestartAll {
 impl PodWorker {
     /// Starts or continues a restart. Returns `true` while no container may start.
     pub(super) fn advance_restart(&mut self, context: &mut Context<'_>) -> bool {
+        if self.advance_saving(context) {
+            return true;
+        }
         let now = context.now.mono;
         let restart = &mut self.restart;
         for container in &mut self.containers {
@@ -100,6 +109,88 @@ impl PodWorker {
             reasons::RESTARTING_ALL_CONTAINERS,
             format!("{cause}, all containers restart"),
         );
+    }
+
+    /// Stops the containers gracefully while a replicated volume still has its majority. They start
+    /// again once the volume can be mounted.
+    pub(super) fn begin_pause(&mut self, volume: &str, context: &mut Context<'_>) {
+        if self.restart.remounts {
+            return;
+        }
+        let grace = self.pod.grace().min(SHUTDOWN_GRACE_MAX);
+        let cause =
+            format!("A machine that the replicated volume {volume:?} needs is shutting down");
+        if self.pod.spec().restart_policy() == "Never" {
+            let message = format!("{cause}.");
+            let reason = reasons::EVICTED;
+            context.event(&self.pod, None, EventType::Warning, reason, message.clone());
+            self.verdict = Some(Verdict {
+                reason,
+                message,
+                rejected: false,
+                disrupted: true,
+            });
+            return self.begin_stop(grace, context);
+        }
+        self.restart.remounts = true;
+        self.restart.until = Some(context.now.mono);
+        self.restart.saves_until = Some(context.now.mono + grace);
+        self.restart.has_happened = true;
+        context.event(
+            &self.pod,
+            None,
+            EventType::Warning,
+            reasons::RESTARTING_ALL_CONTAINERS,
+            format!("{cause}, all containers stop until the volume has a majority again"),
+        );
+        self.stop_gracefully(|role| role != Role::Sidecar, grace, context);
+    }
+
+    fn stop_gracefully(
+        &mut self,
+        has_turn: fn(Role) -> bool,
+        grace: Duration,
+        context: &mut Context<'_>,
+    ) {
+        let address = self.address.unwrap_or(context.shared.config.address);
+        for container in self.containers.iter_mut().filter(|it| has_turn(it.role)) {
+            let message = format!("Stopping container {}", container.name());
+            let reason = StopReason::PodRestarts;
+            container.stop(&self.pod, address, reason, grace, message, context);
+        }
+    }
+
+    /// Continues what [`Self::begin_pause`] has begun. Returns `true` while a container is running.
+    fn advance_saving(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(deadline) = self.restart.saves_until else {
+            return false;
+        };
+        let mut others = self.containers.iter().filter(|it| it.role != Role::Sidecar);
+        if !others.any(super::Container::is_alive) {
+            let grace = deadline.saturating_since(context.now.mono);
+            self.stop_gracefully(
+                |role| role == Role::Sidecar,
+                grace.max(MIN_SIDECAR_GRACE),
+                context,
+            );
+        }
+        let address = self.address.unwrap_or(context.shared.config.address);
+        for container in &mut self.containers {
+            if container.is_alive() && (container.is_stopping() || container.role == Role::Sidecar)
+            {
+                container.advance_if_running(&self.pod, address, context);
+            } else {
+                // An exit on the signal must not count as a success. A container that has started
+                // only now has nothing to save.
+                container.reset(&self.pod, context);
+            }
+        }
+        if self.has_running_container() {
+            return true;
+        }
+        self.restart.saves_until = None;
+        self.initialized = false;
+        false
     }
 
     /// Returns whether the pod is repeating its init containers after its main containers have run.

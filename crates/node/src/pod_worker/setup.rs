@@ -12,6 +12,7 @@ use coracle_runtime::{
     HostPort, Namespaces, RuntimeCommand, RuntimeError, RuntimeKind, Sandbox as SandboxSpec,
     VolumeSource,
 };
+use coracle_volume::placement::Pause;
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
 use crate::container::runtime_of_container;
@@ -76,11 +77,11 @@ pub(super) struct VolumeState {
 }
 
 impl VolumeState {
-    /// Whether the runtime has a mount of a replicated volume whose epoch has passed.
+    /// Whether the runtime has a mount of a replicated volume that no container may start with.
     fn is_superseded_by(&self, desired: &Result<VolumeSource, VolumeError>) -> bool {
         self.epoch.is_some_and(|mounted| match desired {
             Ok(VolumeSource::Replicated { epoch, .. }) => *epoch != mounted,
-            Err(VolumeError::NotWriter) => true,
+            Err(VolumeError::NotWriter | VolumeError::Paused(_)) => true,
             _ => false,
         })
     }
@@ -380,7 +381,13 @@ impl PodWorker {
             }
             let is_superseded = known.is_some_and(|known| known.is_superseded_by(&desired));
             if is_superseded && self.step == Step::Running {
-                self.begin_remount(volume.name(), context);
+                match desired {
+                    Err(VolumeError::Paused(Pause::Imminent)) => {
+                        self.begin_pause(volume.name(), context);
+                    }
+                    Err(VolumeError::Paused(Pause::InEffect)) => {}
+                    _ => self.begin_remount(volume.name(), context),
+                }
                 continue;
             }
             let known = known.filter(|_| !is_superseded);
@@ -460,6 +467,8 @@ impl PodWorker {
             }
         }
         match result {
+            // The pause began while the runtime was mounting the volume.
+            Ok(()) if matches!(volume.desired, Err(VolumeError::Paused(_))) => {}
             Ok(()) => volume.written = true,
             Err(error) => {
                 let is_replicated = volume.epoch.is_some();

@@ -170,10 +170,15 @@ fn replicated(
     config: &NodeConfig,
 ) -> Result<VolumeSource, VolumeError> {
     let volume = ReplicatedVolume::of(volume).ok_or(VolumeError::NotWriter)?;
-    let epoch = volume.epoch_on(&config.name);
+    let epoch = volume
+        .epoch_on(&config.name)
+        .ok_or(VolumeError::NotWriter)?;
+    if let Some(pause) = volume.pause(&BTreeSet::new()) {
+        return Err(VolumeError::Paused(pause));
+    }
     Ok(VolumeSource::Replicated {
         volume: volume.handle,
-        epoch: epoch.ok_or(VolumeError::NotWriter)?,
+        epoch,
         fs_group: fs_group_policy(pod, item),
     })
 }

@@ -1,5 +1,7 @@
 //! The errors that keep a pod's volume from being mounted.
 
+use coracle_volume::placement::Pause;
+
 use crate::pod_worker::tokens::TokenError;
 use crate::spec::budget::LimitError;
 use crate::spec::downward::DownwardError;
@@ -44,6 +46,8 @@ pub(crate) enum VolumeError {
     /// because the controller knows whether and why the pod has to wait.
     #[error("this node is not the volume's writer")]
     NotWriter,
+    #[error("the claim has no majority until a machine that was shut down is back")]
+    Paused(Pause),
     #[error(
         "this node cannot give the pod a replicated volume: Linux containers need FUSE for that, and workers hold no copies"
     )]

@@ -119,6 +119,14 @@ pub struct FoundMember {
     pub name: String,
 }
 
+/// The outcome of the steps before a stop.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StopReport {
+    /// A message for each claim whose data was not saved, and for each member that may still run.
+    pub problems: Vec<String>,
+}
+
 /// The consequences of removing a member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -17,11 +17,10 @@ use coracle_engine::{ClusterRecord, Input, MemberRecord, Wants};
 use coracle_member_handle::supervisor::MemberCommand;
 use coracle_peers::removal;
 use coracle_raft::MemberId;
-use coracle_routes::Operation as _;
-use coracle_routes::table::{Shutdown, StopMember};
 use coracle_routes::types::{
-    Empty, FoundMember, Member, MemberList, MemberParameters, MemberStatus, NameParameters,
-    NewCredentials, Removal, SnapshotRequest, UserCertificate, UserRequest, WorkerStatus,
+    FoundMember, Member, MemberList, MemberParameters, MemberStatus, NameParameters,
+    NewCredentials, Removal, SnapshotRequest, StopReport, UserCertificate, UserRequest,
+    WorkerStatus,
 };
 use coracle_store::View;
 use http::header::CONTENT_TYPE;
@@ -29,9 +28,9 @@ use http::request::Parts;
 use http::{HeaderValue, Response};
 use serde_json::json;
 
-use super::routes::reply;
 use crate::admit;
 use crate::http::HttpServer;
+use crate::shutdown::{PREPARE_WAIT, Stop};
 
 /// Users in this group may do everything. Routes that grant equivalent power require this group,
 /// regardless of roles.
@@ -163,22 +162,14 @@ async fn change_member(
     Ok(earlier)
 }
 
-/// Stops this process after transferring leadership. This runs in the background so that the client
-/// gets its response first.
-pub(super) fn stop_soon(server: &Arc<HttpServer>) {
-    let server = Arc::clone(server);
-    coracle_network::task::spawn(async move {
-        if server.origin.data_dir.is_none() {
-            // The cluster is in memory, so nothing that its pods save would remain.
-        } else if server.supervisor.is_single {
-            server.api.hand_over().await;
-        } else {
-            // All members stop, so no other node can take over a volume.
-            server.api.nodes.save_claims().await;
-            server.replica.hand_over().await;
-        }
-        server.supervisor.stop_process();
-    });
+pub(super) fn stop(server: &HttpServer, user: &UserInfo) -> Stop {
+    tracing::info!(user = user.name, "asked to stop");
+    Stop {
+        api: Arc::clone(&server.api),
+        supervisor: Arc::clone(&server.supervisor),
+        is_in_memory: server.origin.data_dir.is_none(),
+        user: user.clone(),
+    }
 }
 
 /// Stops a member. The embedding program stops a local member, while a remote one is sent a
@@ -187,7 +178,7 @@ pub(super) async fn stop_member(
     server: &Arc<HttpServer>,
     named: MemberParameters,
     user: &UserInfo,
-) -> Result<Response<Body>, Status> {
+) -> Result<StopReport, Status> {
     let member = named_member(&server.replica.view(), named)?;
     let Some(network) = server.api.peers.network() else {
         // With no member running, nothing could serve a request to restart one or stop the process.
@@ -203,20 +194,22 @@ pub(super) async fn stop_member(
                 "member {id} is the last one that runs; `coracle down` stops it"
             )));
         }
-        send_order(server, MemberCommand::Stop(member.id), &member)?;
-        return Ok(reply(StopMember, &Empty {}));
+        let (reply, problems) = tokio::sync::oneshot::channel();
+        send_order(server, MemberCommand::Stop(member.id, reply), &member)?;
+        return match tokio::time::timeout(PREPARE_WAIT, problems).await {
+            Ok(Ok(problems)) => Ok(StopReport { problems }),
+            _ => Err(Status::bad_request(
+                "the host process has not stopped the member",
+            )),
+        };
     };
-    if member.id == network.me {
-        stop_soon(server);
-        return Ok(reply(StopMember, &Empty {}));
+    let stop = stop(server, user);
+    if member.id != network.me {
+        return stop.stop_peer(network, &member).await;
     }
-    let shutdown = http::Request::post(Shutdown.target(&())).body(());
-    let (mut parts, ()) = shutdown
-        .map_err(|error| Status::internal(error.to_string()))?
-        .into_parts();
-    network
-        .proxy_request(member.id, user, &mut parts, Body::empty(), ())
-        .await
+    let report = stop.prepare().await;
+    stop.begin();
+    report
 }
 
 pub(super) fn start_member(server: &HttpServer, named: MemberParameters) -> Result<(), Status> {

@@ -461,17 +461,25 @@ impl<'a> Incoming<'a> {
                 reply(RemoveMember, &removal)
             }
             RouteId::StopMember => {
-                admin::stop_member(server, self.parameters(StopMember), user).await?
+                let report = admin::stop_member(server, self.parameters(StopMember), user).await?;
+                reply(StopMember, &report)
             }
             RouteId::StartMember => {
                 admin::start_member(server, self.parameters(StartMember))?;
                 reply(StartMember, &Empty {})
             }
             RouteId::Shutdown => {
-                tracing::info!(user = user.name, "asked to stop");
-                admin::stop_soon(server);
+                admin::stop(server, user).begin();
                 reply(Shutdown, &Empty {})
             }
+            RouteId::PrepareShutdown => {
+                reply(PrepareShutdown, &admin::stop(server, user).prepare().await?)
+            }
+            RouteId::PrepareClusterShutdown => {
+                let report = admin::stop(server, user).prepare_cluster().await?;
+                reply(PrepareClusterShutdown, &report)
+            }
+            RouteId::SaveClaims => reply(SaveClaims, &admin::stop(server, user).save().await?),
 
             RouteId::GetCa => {
                 let certificate = server.api.keyring.identity().ca.certificate.clone();

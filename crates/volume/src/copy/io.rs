@@ -91,6 +91,8 @@ pub enum Input {
     Pin(WaitId),
     /// The tree that was pinned under this ID is no longer read.
     Unpin(WaitId),
+    /// The node has begun to shut down. The copy reports that, and works as before.
+    AnnounceStop,
     /// The node is about to shut down. The copy sends what it can, ends its session, hands over its
     /// leadership and reports that it is stopping. Sync first, and keep stepping for a moment.
     Stop,

@@ -1,8 +1,8 @@
 //! The controller's decisions.
 
 use super::{
-    Availability, COPIES, CopyId, CopyState, Demand, NodeState, Observed, Outage, PlacedCopy,
-    Placement, Report, ReviveError, Roster,
+    Availability, COPIES, CopyId, CopyState, Demand, NodeState, Observed, Outage, Pause,
+    PlacedCopy, Placement, Report, ReviveError, Roster,
 };
 
 /// The limit on generations, incarnations and epochs. Real ones never come close, and a higher one
@@ -135,6 +135,28 @@ impl Placement {
             .report_of(writer)?
             .blocked
             .then_some(Outage::Blocked { node })
+    }
+
+    /// Says whether the shutdown of another node takes the majority from the writer.
+    pub fn pause(&self, observed: &Observed) -> Option<Pause> {
+        let voters = self.voters(observed);
+        let copies = || voters.iter().filter_map(|voter| self.copy(*voter));
+        let healthy = || copies().filter(|copy| self.is_healthy(copy, observed));
+        // A copy beside a primary gives up its vote before it stops.
+        let takes_vote = |copy: &PlacedCopy| {
+            self.writer != Some(copy.id)
+                && self.should_vote(copy.id)
+                && observed.report_of(copy).is_some_and(|it| it.stops_soon)
+        };
+        let majority = voters.len() / 2 + 1;
+        let remaining = healthy().filter(|copy| !takes_vote(copy)).count();
+        if remaining >= majority || !copies().any(takes_vote) {
+            None
+        } else if healthy().count() >= majority {
+            Some(Pause::Imminent)
+        } else {
+            Some(Pause::InEffect)
+        }
     }
 
     /// Whether a copy's node is ready and reachable, and its files are usable.

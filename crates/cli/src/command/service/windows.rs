@@ -163,9 +163,11 @@ impl Manager {
                 None => {
                     // Windows has no SIGTERM, so request a graceful stop through the API first.
                     if let Ok(Some(entry)) = connection::entry_of(&data_dir) {
-                        let _ =
-                            tokio::time::timeout(STOP_TIMEOUT, down::stop(&entry, Some(&data_dir)))
-                                .await;
+                        let _ = tokio::time::timeout(
+                            STOP_TIMEOUT,
+                            down::stop(&entry, Some(&data_dir), down::Scope::Machine),
+                        )
+                        .await;
                     }
                     member.kill()?;
                     member.wait()?;

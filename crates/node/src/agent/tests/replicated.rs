@@ -1,6 +1,7 @@
 //! Pods with a replicated claim, which only the volume's writer may mount.
 
 use coracle_volume::ReplicatedVolume;
+use coracle_volume::placement::CopyState;
 use expect_test::expect;
 use serde_json::json;
 
@@ -130,4 +131,65 @@ fn a_shutdown_kills_a_pod_that_ignores_the_signal_and_starts_no_other() {
     h.advance(SHUTDOWN_GRACE_MAX + secs(1));
     assert!(h.has_stopped_pods());
     assert_eq!(h.starts(), 1);
+}
+
+/// A volume of three copies, whose other nodes have begun to shut down and report these states.
+fn shut_down(states: &[CopyState]) -> ReplicatedVolume {
+    let mut volume = ReplicatedVolume::example(&["node-1", "a", "b"]);
+    for (node, state) in ["a", "b"].into_iter().zip(states) {
+        let report = volume.reports.get_mut(node).unwrap();
+        report.stops_soon = true;
+        report.state = *state;
+    }
+    volume
+}
+
+#[test]
+fn a_pod_saves_before_a_shutdown_ends_its_majority_and_runs_when_that_is_back() {
+    for policy in ["Always", "OnFailure", "Never"] {
+        let mut h = node(&[RuntimeFeature::ReplicatedVolumes]);
+        let saves_slowly = Script {
+            stop_after: Some(secs(8)),
+            ..Script::runs()
+        };
+        h.script("img", saves_slowly);
+        start(&mut h, &shut_down(&[CopyState::Stopping]), policy);
+
+        assign(
+            &mut h,
+            &shut_down(&[CopyState::Stopping, CopyState::Current]),
+        );
+        assert_eq!(h.running(), 1);
+        h.advance(secs(5));
+        assert_eq!(h.running(), 0);
+        assign(&mut h, &shut_down(&[CopyState::Stopping; 2]));
+        assert_eq!(h.starts(), 1);
+
+        assign(&mut h, &shut_down(&[CopyState::Stopping]));
+        if policy == "Never" {
+            assert_eq!(h.status("web")["phase"], "Failed");
+        } else {
+            assert_eq!(h.running(), 1);
+        }
+    }
+}
+
+#[test]
+fn a_pause_kills_a_pod_that_ignores_the_signal() {
+    let mut h = node(&[RuntimeFeature::ReplicatedVolumes]);
+    h.script("img", Script::default());
+    start(&mut h, &shut_down(&[]), "Always");
+    assign(&mut h, &shut_down(&[CopyState::Current; 2]));
+    h.advance(SHUTDOWN_GRACE_MAX);
+    assert_eq!(h.running(), 0);
+}
+
+#[test]
+fn a_pod_that_could_no_longer_save_keeps_running() {
+    let mut h = node(&[RuntimeFeature::ReplicatedVolumes]);
+    start(&mut h, &shut_down(&[]), "Always");
+    assign(&mut h, &shut_down(&[CopyState::Stopping; 2]));
+    h.advance(SHUTDOWN_GRACE_MAX);
+    assign(&mut h, &shut_down(&[]));
+    assert_eq!((h.starts(), h.running()), (1, 1));
 }

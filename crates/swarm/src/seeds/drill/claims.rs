@@ -36,7 +36,7 @@ enum Incident {
     Faults,
     /// A machine dies at about the time at which a claim is created, and stays away.
     Outage,
-    /// A healthy machine is shut down.
+    /// A healthy machine is shut down, or all of them in turn.
     Shutdown,
     /// A machine joins, and another is removed.
     Replacement,
@@ -186,8 +186,14 @@ impl ClaimRun<'_> {
             Some(writer) if self.run.coin() => *writer,
             _ => self.any_member(),
         };
+        let mut all = self.run.c.running_members();
+        // More machines could end the cluster's majority before that of a claim.
+        if all.len() <= COPIES && self.run.coin() {
+            all.sort_by_key(|other| *other == member);
+            return self.run.c.shut_down_without_loss(&all);
+        }
         let is_spare = self.is_spare(member);
-        self.run.c.shut_down_without_loss(member);
+        self.run.c.shut_down_without_loss(&[member]);
         if is_spare && self.run.coin() {
             self.wait_for_writes(&self.claims.clone());
         }

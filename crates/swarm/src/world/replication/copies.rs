@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use coracle_engine::member_controller::PlacedVolume;
+use coracle_engine::membership::dependents::{Awaited, StoppingNode};
 use coracle_raft::PersistId;
 use coracle_volume::copy::{Input, Output, VolumeCopy, WaitId};
 use coracle_volume::placement::{CopyState, Identity, Report};
@@ -257,14 +258,57 @@ impl World {
         })
     }
 
-    /// Tells the cluster to go on without a member's copies, if another node can hear that.
+    /// Tells the cluster to go on without a member's copies.
     pub(crate) fn hand_over_copies(&mut self, m: usize) {
-        let own = self.members[m].id;
-        for run in self.replication.runs_on(m) {
-            let mut peers = self.replication.running[&run].placed.members.values();
-            if peers.any(|peer| *peer != own && self.is_linked(own, *peer)) {
+        for run in self.linked_runs(m) {
+            self.step_copy(run, Input::Stop);
+        }
+    }
+
+    pub(crate) fn announce_stop(&mut self, m: usize) {
+        for run in self.linked_runs(m) {
+            self.step_copy(run, Input::AnnounceStop);
+        }
+    }
+
+    pub(crate) fn stop_writing(&mut self, m: usize) {
+        for run in self.linked_runs(m) {
+            let RunningCopy { placed, report, .. } = &self.replication.running[&run];
+            if placed.placement.writer == Some(report.identity.copy) {
                 self.step_copy(run, Input::Stop);
             }
         }
+    }
+
+    /// Whether pods on other nodes still need the votes of a member that has announced its stop.
+    pub(crate) fn has_dependents(&self, m: usize, announced: coracle_base::Instant) -> bool {
+        let Some(view) = self.members[m].serving_view() else {
+            return false;
+        };
+        let running = &self.replication.running;
+        let runs = self.replication.runs_on(m).into_iter();
+        let node = StoppingNode {
+            name: &self.members[m].name(),
+            unreachable: runs
+                .flat_map(|run| running[&run].unreachable.clone())
+                .collect(),
+            waited: self.now.mono.saturating_since(announced),
+        };
+        node.dependents(view).iter().any(|dependent| {
+            let mut copies = running.values().filter(|it| it.volume == dependent.volume);
+            dependent.awaited != Awaited::Commit
+                || copies.any(|copy| copy.machine.progress().pending_bytes > 0)
+        })
+    }
+
+    /// A member's copies that another node can hear.
+    fn linked_runs(&self, m: usize) -> Vec<CopyRun> {
+        let own = self.members[m].id;
+        let mut runs = self.replication.runs_on(m);
+        runs.retain(|run| {
+            let mut peers = self.replication.running[run].placed.members.values();
+            peers.any(|peer| *peer != own && self.is_linked(own, *peer))
+        });
+        runs
     }
 }

@@ -1,0 +1,104 @@
+//! Decides what a member that shuts down must wait for, so that pods on other nodes can save.
+//!
+//! 1. The member's copies report that they stop soon, and keep voting.
+//! 2. If that leaves a volume no majority, the agent on its writer's node stops the pods.
+//! 3. The member stays until they have exited, and the writer has committed their changes.
+//!
+//! The reports pass through the cluster's log. Of two members that stop at once, the later one
+//! therefore sees both reports when it sees its own.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_api::Object;
+use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
+use coracle_api::storage::{claim_attribute, claim_of, claims_of};
+use coracle_api::typed::Pod;
+use coracle_store::View;
+use coracle_volume::ReplicatedVolume;
+use coracle_volume::placement::{CopyState, Pause};
+
+/// How long a member waits for its own report, if the volume seems not to need it.
+const REPORT_WAIT: Duration = Duration::from_secs(5);
+/// How long it waits for pods on other nodes: their longest grace period, and time to commit.
+pub const SAVE_WAIT: Duration = Duration::from_secs(40);
+
+/// A volume whose pods on another node may need the stopping member's vote.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dependent {
+    /// The name of the PersistentVolume.
+    pub volume: String,
+    /// `NAMESPACE/NAME`.
+    pub claim: String,
+    /// The node of the pods.
+    pub writer: String,
+    pub awaited: Awaited,
+}
+
+/// What a [`Dependent`] makes the member wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Awaited {
+    /// The member's own report.
+    Report,
+    /// The exit of the pods.
+    Pods,
+    /// The commit of their last changes. The driver asks the writer whether any are pending.
+    Commit,
+}
+
+/// A node that has announced its stop to its copies.
+#[derive(Debug)]
+pub struct StoppingNode<'a> {
+    pub name: &'a str,
+    /// The nodes to which its copies have no link.
+    pub unreachable: BTreeSet<String>,
+    /// The time since the announcement.
+    pub waited: Duration,
+}
+
+impl StoppingNode<'_> {
+    /// Returns the volumes that keep the node from stopping, for at most [`SAVE_WAIT`].
+    pub fn dependents(&self, view: &View) -> Vec<Dependent> {
+        let volumes = view.list(&PERSISTENT_VOLUMES, None);
+        volumes.filter_map(|it| self.dependent(view, it)).collect()
+    }
+
+    fn dependent(&self, view: &View, object: &Object) -> Option<Dependent> {
+        let mut volume = ReplicatedVolume::stored(object)?;
+        let writer = volume.placement.writer_node()?.to_owned();
+        // A writer that stops has already let its pods save.
+        let has_stopped = volume.reports.get(&writer)?.state == CopyState::Stopping;
+        if has_stopped || writer == self.name || self.unreachable.contains(&writer) {
+            return None;
+        }
+        let claim = claim_of(object)?;
+        let mut pods = view
+            .indexed(&PODS, "spec.nodeName", &writer)
+            .filter(|pod| claims_of(pod).any(|key| key == claim))
+            .peekable();
+        // A database has no pods, and has committed everything that it acknowledged.
+        pods.peek()?;
+        let own = volume.reports.get_mut(self.name)?;
+        let is_reported = std::mem::replace(&mut own.stops_soon, true);
+        let awaited = match volume.pause(&self.unreachable) {
+            Some(Pause::Imminent) if pods.any(|pod| is_running(pod)) => Awaited::Pods,
+            None | Some(Pause::Imminent) if !is_reported && self.waited < REPORT_WAIT => {
+                Awaited::Report
+            }
+            Some(Pause::Imminent) => Awaited::Commit,
+            None | Some(Pause::InEffect) => return None,
+        };
+        Some(Dependent {
+            volume: object.key().name.to_string(),
+            claim: claim_attribute(&claim),
+            writer,
+            awaited,
+        })
+    }
+}
+
+fn is_running(pod: &Object) -> bool {
+    let pod = pod.value(None);
+    let mut statuses = Pod(&pod).status().init_and_main_statuses();
+    statuses.any(|status| status.state().running().exists())
+}

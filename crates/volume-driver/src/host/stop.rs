@@ -1,0 +1,166 @@
+//! The steps of a node's orderly stop.
+
+use std::sync::Arc;
+use std::sync::mpsc::TryRecvError;
+use std::time::Duration;
+
+use coracle_engine::membership::dependents::{Awaited, Dependent, SAVE_WAIT, StoppingNode};
+use coracle_member_handle::replica::Replica;
+use coracle_volume::copy::{Input, Output};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::VolumeHost;
+use crate::VolumeHosts;
+use crate::running::RunningCopy;
+use crate::status::ask;
+
+/// How long a stopping node waits for its last changes, and then for other nodes to take over.
+const FLUSH_WAIT: Duration = Duration::from_secs(5);
+const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
+/// How long it waits for primaries to take over its votes. Their volumes stop if they have not.
+const DEMOTION_WAIT: Duration = Duration::from_secs(10);
+/// How often it looks whether they have.
+const STOP_POLL: Duration = Duration::from_millis(5);
+/// How often it looks whether the pods on other nodes have saved.
+const DEPENDENTS_POLL: Duration = Duration::from_millis(50);
+
+/// Data that a stop could not save. A claim is named as `NAMESPACE/NAME`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unsaved {
+    #[error(
+        "the last changes to the claim {claim} have not reached a majority of its copies, and may be lost"
+    )]
+    Changes { claim: String },
+    #[error(
+        "the claim {claim} has lost its majority before its pods on {writer} had saved; start this machine again before you stop that one"
+    )]
+    OtherPods { claim: String, writer: String },
+    #[error("some pods with claims on {node} have not exited in time")]
+    OwnPods { node: String },
+}
+
+impl VolumeHost {
+    /// Waits, for a limited time, until a majority has the changes that were not synced.
+    pub(crate) async fn flush(&self) -> Vec<Unsaved> {
+        let results = join_all(self.all().into_iter().map(flush)).await;
+        results.into_iter().filter_map(Result::err).collect()
+    }
+
+    /// Flushes the volumes that this node writes, and gives them up. Call it once their pods have
+    /// exited. It must not wait for [`Self::wait_for_dependents`], or two nodes that stop at once
+    /// would wait for each other.
+    pub async fn stop_writing(&self) -> Vec<Unsaved> {
+        let unsaved = self.flush().await;
+        for copy in self.all() {
+            if copy.is_writer() && copy.reaches_another() {
+                copy.step(Input::Stop);
+            }
+        }
+        unsaved
+    }
+
+    /// Announces the stop, and waits for the pods on other nodes that could not save afterward.
+    pub async fn wait_for_dependents(
+        &self,
+        replica: &Replica,
+        hosts: &VolumeHosts,
+    ) -> Vec<Unsaved> {
+        let started = Instant::now();
+        loop {
+            let mut copies = self.all();
+            copies.retain(|copy| !copy.has_ended() && copy.reaches_another());
+            if copies.is_empty() {
+                return Vec::new();
+            }
+            // This is repeated, because a copy may have been opened again.
+            for copy in &copies {
+                copy.step(Input::AnnounceStop);
+            }
+            let node = StoppingNode {
+                name: &self.node,
+                unreachable: self.all().iter().flat_map(|it| it.unreachable()).collect(),
+                waited: started.elapsed(),
+            };
+            let dependents = node.dependents(&replica.local_view());
+            let checks = dependents.into_iter().map(|it| self.unsaved(it, hosts));
+            let unsaved: Vec<Unsaved> = join_all(checks).await.into_iter().flatten().collect();
+            if unsaved.is_empty() || node.waited >= SAVE_WAIT {
+                return unsaved;
+            }
+            tokio::time::sleep(DEPENDENTS_POLL).await;
+        }
+    }
+
+    async fn unsaved(&self, dependent: Dependent, hosts: &VolumeHosts) -> Option<Unsaved> {
+        let Dependent {
+            volume,
+            claim,
+            writer,
+            awaited,
+        } = dependent;
+        if awaited == Awaited::Commit
+            && let Some((_, copies)) = ask(writer.clone(), hosts, &self.peers).await
+            && !copies
+                .iter()
+                .any(|copy| copy.volume == volume && copy.pending_bytes > 0)
+        {
+            return None;
+        }
+        Some(Unsaved::OtherPods { claim, writer })
+    }
+
+    /// Tells the cluster to go on without this node, so that nobody waits for a timeout. This is
+    /// the last step before the member stops while the others run.
+    pub async fn hand_over(&self) {
+        let mut copies = self.all();
+        copies.retain(|copy| copy.reaches_another());
+        for copy in &copies {
+            copy.step(Input::Stop);
+        }
+        // This is best effort. Otherwise the others notice the silence a few seconds later.
+        until(HAND_OVER_WAIT, || {
+            copies.iter().all(|copy| copy.has_handed_over())
+        })
+        .await;
+        let is_needed =
+            |copy: &Arc<RunningCopy>| copy.is_needed_by_primary() && copy.reaches_another();
+        if !until(DEMOTION_WAIT, || !copies.iter().any(is_needed)).await {
+            tracing::warn!(
+                "a replicated volume still needs this node's vote, and waits for its return"
+            );
+        }
+    }
+}
+
+async fn flush(copy: Arc<RunningCopy>) -> Result<(), Unsaved> {
+    let has_changes = copy.status().is_some_and(|it| it.pending_bytes > 0);
+    let Some(sync) = copy.flush().filter(|_| has_changes) else {
+        return Ok(());
+    };
+    let mut response = Err(TryRecvError::Empty);
+    let latest = &mut response;
+    until(FLUSH_WAIT, move || {
+        *latest = sync.response.try_recv();
+        !matches!(latest, Err(TryRecvError::Empty))
+    })
+    .await;
+    match response {
+        Ok(Output::Done(_, Ok(()))) => Ok(()),
+        _ => Err(Unsaved::Changes {
+            claim: copy.claim(),
+        }),
+    }
+}
+
+/// Waits until a condition holds, and returns `false` if the time has run out first.
+async fn until(limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
+    let deadline = tokio::time::Instant::now() + limit;
+    while !holds() {
+        if tokio::time::Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(STOP_POLL).await;
+    }
+    true
+}
