@@ -4,6 +4,7 @@ pub(crate) mod backups;
 pub(crate) mod directories;
 #[cfg(target_os = "linux")]
 pub(crate) mod fuse;
+pub(crate) mod kept_files;
 pub(crate) mod key_values;
 pub(crate) mod replicated_backups;
 pub(crate) mod replicated_claims;
@@ -16,6 +17,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     directories::TESTS,
     #[cfg(target_os = "linux")]
     fuse::TESTS,
+    kept_files::TESTS,
     key_values::TESTS,
     replicated_backups::TESTS,
     replicated_claims::TESTS,

@@ -3,6 +3,8 @@
 //!
 //! Source of the rules: <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>.
 
+pub mod kept;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -63,6 +65,9 @@ pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The finalizer that holds a claim while a pod uses it.
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+/// The condition of a database's claim that was deleted while pods used it. Such a claim stays for
+/// as long as their workload does.
+pub const DELETED_IN_USE: &str = "DeletedInUse";
 /// The finalizer that holds a volume while it is bound.
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// The provisioner of a class that only groups existing volumes.
@@ -72,8 +77,8 @@ pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Move {
-    /// Distinguishes this request from earlier ones, and names the upload of a restore. It consists
-    /// of 1 to 64 letters and digits.
+    /// Distinguishes this request from earlier ones, and names the upload or the kept files of a
+    /// restore. It consists of 1 to 64 letters and digits.
     pub id: String,
     /// The destination node, which carries out the move.
     pub to: String,

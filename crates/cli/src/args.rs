@@ -21,7 +21,7 @@ pub(crate) use crate::terminal::{LogFormat, Output};
 pub(crate) use everyday::{Background, Call, Service, Shell, Status, Why};
 pub(crate) use manifests::{Apply, ComposeOptions, Credentials, Delete, Files};
 pub(crate) use snapshot::{BackupKey, Backups, Existing, SnapshotCommand};
-pub(crate) use volume::{Claim, Volume, VolumeExport};
+pub(crate) use volume::{Claim, Volume, VolumeExport, VolumePurge, VolumeRestore};
 pub(crate) use workload::{Dev, List, Run, WorkloadOptions};
 
 /// Kubernetes light enough to embed: a cluster in one binary, with WebAssembly pods.
@@ -642,6 +642,10 @@ pub(crate) struct Settings {
     /// voter's memory
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     pub(crate) store_quota: Option<u64>,
+    /// How long nodes keep the files of deleted and replaced claims, up to 365d. This also applies
+    /// to the files that they keep now, so 0s destroys them all
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    pub(crate) volume_retention: Option<u64>,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }

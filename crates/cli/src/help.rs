@@ -171,6 +171,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "volume export data -o data.tar",
         "Save the files in a damaged copy",
     ),
+    ("volume restore data", "Bring back a deleted claim"),
     ("volume convert data", "Replicate a local claim"),
 ];
 

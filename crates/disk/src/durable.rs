@@ -98,6 +98,16 @@ pub fn move_into_place(from: &Path, to: &Path) -> io::Result<()> {
     )
 }
 
+/// Durably gives a file or directory another name in the same directory. It neither reads nor syncs
+/// the contents, so they may belong to another user.
+///
+/// # Errors
+///
+/// Fails if the disk is faulty, or if `to` is a non-empty directory.
+pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
+    rename(&Machine, from, to)
+}
+
 /// Removes a file and syncs its directory, so that a power failure cannot undo this or any earlier
 /// removal from that directory.
 ///

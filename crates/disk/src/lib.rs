@@ -26,7 +26,7 @@ pub use data_directory::{
     DataDirectory, DirectoryRecord, KeyFileMonitor, Life, MARK, check_vacant, create_atomically,
     delete_data, has_log, lock_members, rotate_keys, shared_key_file,
 };
-pub use durable::{NewFile, move_into_place, remove_durably, write_file};
+pub use durable::{NewFile, move_into_place, remove_durably, rename_durably, write_file};
 pub use error::{Error, ErrorKind, Remedy};
 pub use held::{HeldDirectory, check_not_replaced};
 pub use memory_disk::MemoryDisk;

@@ -15,6 +15,7 @@ mod token_secrets;
 mod volume_copies;
 mod volume_directories;
 mod volume_moves;
+mod volume_retention;
 
 use std::fmt;
 use std::time::Duration;
@@ -44,6 +45,9 @@ pub use self::token_secrets::TokenSecrets;
 pub use self::volume_copies::{CopyCall, CopyOutcome, HistoryPoint, PlacedVolume, VolumeCopies};
 pub use self::volume_directories::{DirectoryCall, Found, VolumeDirectories};
 pub use self::volume_moves::{ImportCall, ImportSource, MoveCall, VolumeMoves};
+pub use self::volume_retention::{
+    RetentionCall, StoredFiles, VolumeRetention, is_needed_by_restore, kept_files_of,
+};
 
 use crate::{MemberRecord, Wants};
 

@@ -9,6 +9,7 @@
 //! The handler retries only what certainly had no effect. A proposal whose outcome is unknown ends
 //! the update with 504.
 
+mod claim_deletion;
 mod guarded;
 
 use std::fmt;
@@ -21,6 +22,7 @@ use coracle_store::{Applied, Refused, Transaction, View};
 
 use crate::{Proposal, Published, Wait, Waited};
 
+pub use claim_deletion::CancelDeletion;
 pub use guarded::{Guard, Guarded};
 
 /// How long [`Backoff::UntilNewerView`] waits for the view to change.

@@ -262,6 +262,7 @@ pub fn restore_backup(
             restore_part(new, &view, &mut images, part, bytes)
         })?;
         point_volumes(&mut store, contents.term, &taken, &place);
+        volumes::cancel_deletions(&mut store, contents.term);
         build(new, &contents, store)
     })?;
     Ok(summary)

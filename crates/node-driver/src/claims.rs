@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use coracle_member_handle::Error;
+use coracle_volume_driver::kept::Kept;
 use coracle_volume_driver::{COPIES_DIRECTORY, claim_of_copy};
 
 /// The subdirectory of a data directory that holds the volumes.
@@ -87,7 +88,9 @@ pub(crate) fn claim_file(directory: &Path) -> PathBuf {
 }
 
 fn claim_of(directory: &Path) -> Option<String> {
-    fs::read_to_string(claim_file(directory)).ok()
+    fs::read_to_string(claim_file(directory))
+        .ok()
+        .or_else(|| Some(Kept::at(directory)?.files.title()))
 }
 
 /// Records the claim of a volume's directory. A failure only makes later listings less informative.

@@ -2,6 +2,7 @@
 //! [`VolumeDirectories`] and [`VolumeMoves`].
 
 pub(crate) mod archive;
+mod kept;
 pub(crate) mod replicated;
 mod virtual_time;
 
@@ -10,10 +11,10 @@ use std::fs;
 use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{ObjectKey, Status};
 use coracle_disk::directories::{create_private_dir, remove_dir};
@@ -21,17 +22,22 @@ use coracle_disk::remove_durably;
 use coracle_engine::member_controller::{
     DirectoryCall, DriverError, Found, MoveCall, VolumeDirectories, VolumeMoves,
 };
+use coracle_engine::update::CancelDeletion;
 use coracle_member_handle::reconciler::Reconciler;
+use coracle_node::EvictionThresholds;
 use coracle_peers::transfer::{self, Chunks, Link, TransferError, blocking};
 use coracle_routes::table::{ReadVolume, UploadVolume};
 use coracle_routes::types::{TransferParameters, UploadParameters};
 use coracle_sandbox::virtual_disk::NodeDisk;
+use coracle_store::{Entry, Store};
 use coracle_volume_driver::VolumeHosts;
+use coracle_volume_driver::kept::Kept;
 use futures_util::{TryFutureExt as _, stream};
 use parking_lot::RwLock;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use self::kept::{Retention, Staged};
 pub use self::replicated::save_archive;
 use crate::claims::{self, VOLUMES};
 
@@ -60,6 +66,10 @@ pub enum VolumeError {
     PathNotUtf8,
     #[error("an upload's id must have 1 to 64 letters and digits")]
     InvalidUploadId,
+    #[error("the node has no kept files {0:?}")]
+    NotKept(String),
+    #[error("an unfinished restore needs the kept files {0:?}")]
+    KeptForRestore(String),
     #[error("the files of a volume cannot be moved, saved or restored under virtual time")]
     VirtualTime,
     #[error("node {node:?} sends no files: {cause}")]
@@ -94,6 +104,7 @@ impl Volumes {
         directories: Directories,
         of_directories: Reconciler,
         of_moves: Reconciler,
+        of_retention: Reconciler,
     ) {
         let node = self.link.node.clone();
         let directories = Arc::new(directories);
@@ -119,6 +130,7 @@ impl Volumes {
             of_moves.run(moves, stream::empty(), |(name, call)| self
                 .call(&directories, name, call)
                 .map_err(DriverError::new)),
+            self.run_retention(&directories, of_retention),
         );
         self.nodes.0.write().remove(&node);
         if let Some(temporary) = directories.temporary.get()
@@ -163,14 +175,27 @@ impl Volumes {
                 .await
             }
             MoveCall::Unpack(id) => {
-                let upload = upload_file(&root, &id)?;
+                if self.stage_kept_directory(directories, &name, &id).await? {
+                    return Ok(path);
+                }
+                let files = self.open_upload(directories, &id).await?;
+                blocking(move || archive::unpack(files, &staging).map(drop)).await
+            }
+            MoveCall::Install => {
+                let replaced = Kept::beside(&directory, self.replaced_files(&name)?);
+                let staged = directories.retention.unstage(&name);
                 blocking(move || {
-                    archive::unpack(io::BufReader::new(fs::File::open(upload)?), &staging).map(drop)
+                    kept::replace(
+                        &directory,
+                        &replaced,
+                        staged.unwrap_or(Staged::Unpacked(staging)),
+                    )
                 })
                 .await
             }
-            MoveCall::Install => blocking(move || install(&staging, &directory)).await,
             MoveCall::CleanUp(id) => {
+                directories.retention.unstage(&name);
+                directories.retention.wake();
                 let files = upload_file(&root, &id)
                     .into_iter()
                     .chain([root.join(RESTORED).join(&name)]);
@@ -341,30 +366,52 @@ fn after_start(root: &Path) -> BTreeSet<String> {
         .collect()
 }
 
-/// Durably moves the staged files into place as a volume's directory. Existing files may be the
-/// only copy of something, so their directory is renamed instead of deleted.
+/// Durably moves the staged files into place as a volume's directory, which must have no files.
 pub(crate) fn install(staging: &Path, directory: &Path) -> io::Result<()> {
     directory.parent().map_or(Ok(()), create_private_dir)?;
-    let is_empty = fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none());
-    let aside = (directory.exists() && !is_empty).then(|| replaced(directory));
-    if let Some(aside) = &aside {
-        fs::rename(directory, aside)?;
-        claims::record(
-            aside,
-            &fs::read_to_string(claims::claim_file(directory)).unwrap_or_default(),
-        );
-    }
-    let moved = coracle_disk::move_into_place(&staging.join(archive::FILES), directory);
-    if let (Err(_), Some(aside)) = (&moved, &aside) {
-        fs::rename(aside, directory)?;
-    }
-    moved
+    coracle_disk::move_into_place(&staging.join(archive::FILES), directory)
 }
 
-/// Returns the path for the files that a volume had until now.
-fn replaced(directory: &Path) -> PathBuf {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    directory.with_added_extension(format!("replaced-{}", now.as_millis()))
+/// Cancels the deletions of claims in the state of a backup. The pods that held such a claim do not
+/// survive the restore, so its files would go as soon as they were back.
+pub(crate) fn cancel_deletions(store: &mut Store, term: u64) {
+    let view = store.view();
+    let transactions = view
+        .list(&PERSISTENT_VOLUME_CLAIMS, None)
+        .filter_map(|claim| {
+            let claim = claim.key().clone();
+            // A claim whose namespace or owner was being deleted goes with it.
+            CancelDeletion { claim }.transaction(&view).ok()?
+        });
+    let entry = Entry {
+        transactions: transactions.collect(),
+        ..Entry::at(view.time())
+    };
+    for result in store.apply(term, &entry) {
+        result.expect("each transaction writes only its own claim and volume");
+    }
+}
+
+/// Writes the archive of a directory from which a claim can be restored.
+///
+/// # Errors
+///
+/// Fails if `out` does, or if a file cannot be read or changes meanwhile.
+pub fn pack_directory(directory: &Path, out: &mut dyn io::Write) -> io::Result<()> {
+    let summary = archive::pack(directory, out)?;
+    summary.check_is_unchanged()?;
+    summary
+        .error
+        .map_or(Ok(()), |error| Err(io::Error::other(error)))
+}
+
+/// Checks that an archive is one that Coracle has written, and that it is complete.
+///
+/// # Errors
+///
+/// Fails otherwise.
+pub fn check_archive(archive: fs::File) -> io::Result<()> {
+    archive::summary(io::BufReader::new(archive)).map(drop)
 }
 
 /// The volume directories of one node.
@@ -376,19 +423,26 @@ pub struct Directories {
     temporary: OnceLock<TempDir>,
     /// Replaces both under virtual time.
     virtual_disk: Option<NodeDisk>,
+    retention: Retention,
     #[cfg(feature = "docker")]
     docker: Option<PathBuf>,
 }
 
 impl Directories {
     /// `docker` is the socket of the node's Engine.
-    pub fn new(directory: Option<PathBuf>, docker: Option<PathBuf>) -> Self {
+    pub fn new(
+        directory: Option<PathBuf>,
+        docker: Option<PathBuf>,
+        thresholds: EvictionThresholds,
+    ) -> Self {
+        let retention = Retention::new(thresholds, docker.as_deref());
         #[cfg(not(feature = "docker"))]
         drop(docker);
         Self {
             directory,
             temporary: OnceLock::new(),
             virtual_disk: None,
+            retention,
             #[cfg(feature = "docker")]
             docker,
         }
@@ -398,7 +452,7 @@ impl Directories {
     pub fn on_virtual_disk(disk: NodeDisk) -> Self {
         Self {
             virtual_disk: Some(disk),
-            ..Self::new(None, None)
+            ..Self::new(None, None, EvictionThresholds::default())
         }
     }
 
@@ -427,14 +481,16 @@ impl Directories {
                 blocking(move || made(&directory).map(|()| claims::record(&directory, &claim)))
                     .await?;
             }
-            DirectoryCall::Remove(directory) => {
-                self.remove(directory.clone()).await?;
-                // The record is in the same directory, so this also makes the volume's removal
-                // durable.
-                blocking(move || remove_durably(&claims::claim_file(&directory))).await?;
-            }
+            DirectoryCall::Remove(directory) => self.remove_volume(directory).await?,
+            DirectoryCall::Release { directory, files } => self.release(directory, *files).await?,
         }
         Ok(Found::default())
+    }
+
+    async fn remove_volume(&self, directory: PathBuf) -> io::Result<()> {
+        self.remove(directory.clone()).await?;
+        // The record is in the same directory, so this also makes the volume's removal durable.
+        blocking(move || remove_durably(&claims::claim_file(&directory))).await
     }
 
     fn root(&self) -> io::Result<PathBuf> {

@@ -273,6 +273,18 @@ routes! {
         permission: TRANSFERS,
         body_bytes_max: Some(UPLOAD_PIECE_BYTES_MAX),
     }
+    /// Lists the files that a node keeps of deleted and replaced claims.
+    ListKeptFiles: GET "/volumes/kept" (KeptListParameters, NoBody) -> Json<KeptList> {
+        permission: TRANSFERS,
+    }
+    /// Destroys kept files on a node.
+    PurgeKeptFiles: DELETE "/volumes/kept" (KeptParameters, NoBody) -> Json<Empty> {
+        permission: TRANSFERS,
+    }
+    /// Cancels the deletion of a claim that is still terminating, and of its volume.
+    CancelClaimDeletion: POST "/volumes/cancel-deletion" (ClaimParameters, NoBody) -> Json<Empty> {
+        permission: TRANSFERS,
+    }
 
     // Members
 

@@ -144,7 +144,7 @@ impl Databases {
     fn refuse_deleted(&self, claim: &Claim) -> Result<(), Status> {
         if self.0.is_terminating(claim) {
             let message = format!(
-                "the claim {} is being deleted; scale its workload to zero to let that finish",
+                "the claim {} is being deleted; keep it with `coracle volume cancel`, or delete its workload to let that finish",
                 claim.name()
             );
             return Err(Status::failure(409, Some(Reason::Conflict), message));

@@ -7,12 +7,17 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use coracle_api::Uid;
+use coracle_api::storage::kept::{CopyPosition, KeptCopy, KeptFiles, KeptReason, KeptSpec};
+use coracle_base::Timestamp;
 use coracle_disk::directories::create_private_dir;
-use coracle_disk::volume;
+use coracle_disk::volume::{self, Salvage};
 use coracle_engine::member_controller::{CopyCall, HistoryPoint};
 use coracle_volume::placement::{CopyId, Identity, StoreId};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use crate::kept::{ID_CHARS, Kept};
 
 /// The subdirectory of a data directory that holds the copies of replicated volumes.
 pub const COPIES_DIRECTORY: &str = "replicated";
@@ -55,7 +60,7 @@ impl CopyName {
 }
 
 /// What a copy's directory says about itself, for when the cluster no longer knows the volume.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Label {
     /// The name of the PersistentVolume.
     volume: String,
@@ -63,11 +68,42 @@ struct Label {
     claim: String,
     /// A point at which the volume's placement listed this copy.
     listed: HistoryPoint,
+    #[serde(default)]
+    spec: KeptSpec,
+    /// The nodes of the voting copies.
+    #[serde(default)]
+    voters: Vec<String>,
+    /// The incarnation of the volume that this copy belongs to.
+    #[serde(default)]
+    incarnation: u64,
 }
 
 impl Label {
     fn read(directory: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(directory.join(LABEL)).ok()?).ok()
+    }
+
+    /// Describes the closed copy in `directory`, whose volume `uid` has been deleted.
+    fn into_kept(self, directory: &Path, uid: &Uid, now: Timestamp) -> Kept {
+        let position = Salvage::last_entry(directory).map(|last| CopyPosition {
+            incarnation: self.incarnation,
+            term: last.term,
+            index: last.index,
+        });
+        let digits = uid.as_str().chars().filter(char::is_ascii_alphanumeric);
+        let files = KeptFiles {
+            id: digits.take(ID_CHARS).collect(),
+            volume: self.volume,
+            claim: self.claim,
+            spec: self.spec,
+            reason: KeptReason::Deleted,
+            since: now.rfc3339_micro(),
+            copy: Some(KeptCopy {
+                voters: self.voters,
+                position,
+            }),
+        };
+        Kept::beside(directory, files)
     }
 }
 
@@ -77,7 +113,7 @@ pub fn claim_of_copy(directory: &Path) -> Option<String> {
     (!claim.is_empty()).then_some(claim)
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct StoredCopy {
     name: CopyName,
     /// A copy without a readable label is never deleted.
@@ -90,6 +126,10 @@ pub(crate) struct CopyFiles {
     pub(crate) directory: PathBuf,
     /// `None` until the directory has been read.
     stored: Mutex<Option<Vec<StoredCopy>>>,
+    /// Signals that the copy of a deleted volume has been kept.
+    pub(crate) has_kept: Notify,
+    /// Keeping a copy reads its whole log, and a namespace takes many copies along at once.
+    keeping: Mutex<()>,
 }
 
 impl CopyFiles {
@@ -98,6 +138,8 @@ impl CopyFiles {
         Self {
             directory,
             stored: Mutex::new(is_absent.then(Vec::new)),
+            has_kept: Notify::new(),
+            keeping: Mutex::default(),
         }
     }
 
@@ -139,22 +181,46 @@ impl CopyFiles {
         Ok(create_private_dir(&self.directory)?)
     }
 
-    /// Records that the view of `call` lists a copy. It writes only if the claim or the cluster's
-    /// history has changed.
+    /// Records that the view of `call` lists a copy. It writes only if more than the view's
+    /// revision has changed.
     pub(crate) fn label(&self, name: &CopyName, call: &CopyCall) -> Result<(), FilesError> {
-        let claim = call.volume.as_ref().map_or("", |volume| &volume.claim);
-        let is_current =
-            |label: &Label| label.claim == claim && label.listed.history == call.at.history;
-        let is_labeled =
-            |copy: &StoredCopy| copy.name == *name && copy.label.as_ref().is_some_and(is_current);
-        if self.stored()?.iter().any(is_labeled) {
+        let Some(volume) = &call.volume else {
             return Ok(());
-        }
+        };
+        let stored = self.stored()?;
+        let before = stored
+            .iter()
+            .find(|copy| copy.name == *name)
+            .and_then(|copy| copy.label.clone());
+        drop(stored);
+        let placement = &volume.placement;
+        let voters = placement
+            .staying()
+            .filter(|copy| placement.should_vote(copy.id));
+        let incarnation = match placement.copy(name.identity.copy) {
+            Some(copy) if placement.founder != Some(copy.id) => copy.incarnation,
+            _ => placement.incarnation,
+        };
+        // The claim is deleted before its volume.
+        let spec = volume
+            .spec
+            .as_ref()
+            .or(before.as_ref().map(|label| &label.spec));
+        let listed = before
+            .as_ref()
+            .map(|label| &label.listed)
+            .filter(|listed| listed.history == call.at.history);
         let label = Label {
             volume: call.name.clone(),
-            claim: claim.to_owned(),
-            listed: call.at.clone(),
+            claim: volume.claim.clone(),
+            listed: listed.unwrap_or(&call.at).clone(),
+            spec: spec.cloned().unwrap_or_default(),
+            voters: voters.map(|copy| copy.node.clone()).collect(),
+            incarnation,
         };
+        if before.as_ref() == Some(&label) {
+            return Ok(());
+        }
         let text = serde_json::to_vec(&label).map_err(io::Error::from)?;
         coracle_disk::write_file(&self.path_of(name).join(LABEL), &text)?;
         let mut stored = self.stored()?;
@@ -164,8 +230,13 @@ impl CopyFiles {
         Ok(())
     }
 
-    /// Deletes the copies of a volume that can never be needed again. They must be closed.
-    pub(crate) fn delete_needless(&self, call: &CopyCall) -> Result<(), FilesError> {
+    /// Deletes the copies of a volume that can never run again, or keeps them if the volume itself
+    /// is gone. They must be closed.
+    pub(crate) fn delete_needless(
+        &self,
+        call: &CopyCall,
+        now: Timestamp,
+    ) -> Result<(), FilesError> {
         let is_needless = |StoredCopy { name, label }: &&StoredCopy| {
             label.as_ref().is_some_and(|label| {
                 label.volume == call.name
@@ -174,17 +245,26 @@ impl CopyFiles {
         };
         let stored = self.stored()?;
         let needless = stored.iter().filter(is_needless);
-        let needless: Vec<CopyName> = needless.map(|copy| copy.name.clone()).collect();
+        let needless: Vec<StoredCopy> = needless.cloned().collect();
         drop(stored);
-        for name in needless {
+        for StoredCopy { name, label } in needless {
             let path = self.path_of(&name);
             // Somebody may have deleted it by hand, or an earlier attempt has failed halfway.
             if path.try_exists()? {
-                volume::remove(&path)?;
+                let _keeping = self.keeping.lock();
+                let is_kept = match label.filter(|_| call.uid.as_ref() != Some(&name.uid)) {
+                    Some(label) => label.into_kept(&path, &name.uid, now).keep_if_room(&path)?,
+                    None => false,
+                };
+                if is_kept {
+                    self.has_kept.notify_one();
+                } else {
+                    volume::remove(&path)?;
+                }
             }
             self.stored()?.retain(|copy| copy.name != name);
             let copy = name.identity.copy.0;
-            tracing::info!(volume = call.name, copy, "deleted a copy of a volume");
+            tracing::info!(volume = call.name, copy, "gave up a copy of a volume");
         }
         Ok(())
     }

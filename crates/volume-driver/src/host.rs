@@ -146,6 +146,11 @@ impl VolumeHost {
         self.files.directory.clone()
     }
 
+    /// Waits until the copy of a deleted volume has been kept since the last call.
+    pub async fn until_kept(&self) {
+        self.files.has_kept.notified().await;
+    }
+
     /// Fails all calls on the file systems. It does not block.
     pub(crate) fn end(&self) {
         for copy in self.all() {

@@ -10,6 +10,7 @@
 //! | `backend` | the file systems that pods and backups use |
 //! | `threads` | the threads and links that all copies of a node share |
 //! | `files` | the directories of the copies |
+//! | `kept` | the files of deleted and replaced volumes, of both classes |
 //! | `status`, `metrics` | the live state of the copies |
 //! | `virtual_time` | what takes the place of the copies under virtual time |
 
@@ -17,6 +18,7 @@ mod backend;
 mod files;
 mod host;
 mod hosts;
+pub mod kept;
 mod metrics;
 mod running;
 mod status;

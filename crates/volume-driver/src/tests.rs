@@ -150,7 +150,7 @@ fn a_flush_keeps_changes_that_were_not_synced() {
 }
 
 #[test]
-fn only_a_later_view_of_the_same_cluster_deletes_the_copy_of_an_absent_volume() {
+fn only_a_later_view_of_the_same_cluster_gives_up_the_copy_of_an_absent_volume() {
     let mut cluster = Cluster::start();
     let volume = cluster.mount_on(A);
     let now = cluster.now();
@@ -171,7 +171,10 @@ fn only_a_later_view_of_the_same_cluster_deletes_the_copy_of_an_absent_volume() 
     cluster.stop(B);
     cluster.start_node(B);
     for node in [A, B] {
+        let copy = cluster.copy_directories(node).remove(0);
         cluster.follow_absent(node, now.clone());
-        assert!(cluster.copy_directories(node).is_empty());
+        assert!(!copy.exists());
+        let kept = crate::kept::list(copy.parent().unwrap()).unwrap();
+        assert_eq!(kept[0].files.claim, "default/data");
     }
 }

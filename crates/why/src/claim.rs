@@ -1,15 +1,16 @@
 //! Explains why a PersistentVolumeClaim has no volume, or why its deletion is stuck.
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
-use coracle_api::storage;
 use coracle_api::typed::{Event, Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
+use coracle_api::{Object, storage};
 
 use crate::finding::Finding;
-use crate::value::{HasMessage, pluralize, scope, shell_safe};
+use crate::value::{HasMessage, pluralize, scope, shell_safe, target, title};
 use crate::{AuthorizedView, Role, copies};
 
 /// The most pods that the cause of a waiting deletion names.
 const NAMED_MAX: usize = 3;
+const KEEP: &str = "To keep the claim and its data, cancel the deletion.";
 
 pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
     let name = claim.metadata().name();
@@ -20,10 +21,7 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
         return Finding::waiting(format!(
             "The deletion of claim {name} is waiting for pod {user}, which uses it."
         ))
-        .run(
-            "The claim's files may be deleted with it. To keep them, save a backup first.",
-            "coracle snapshot save BACKUP",
-        )
+        .run(KEEP, cancel_command(claim))
         .run(
             "Delete the pod if you no longer need its data.",
             format!(
@@ -53,7 +51,10 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
 fn database_in_use(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
     claim.metadata().deletion_timestamp()?;
     let users = view.database_users(claim.json());
-    let first = &users.first()?.key().name;
+    let Some(first) = users.first() else {
+        return held_by_workload(view, claim);
+    };
+    let first = &first.key().name;
     let named = users.iter().take(NAMED_MAX).map(|pod| &*pod.key().name);
     let mut named = named.collect::<Vec<_>>().join(", ");
     if users.len() > NAMED_MAX {
@@ -64,9 +65,9 @@ fn database_in_use(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
         claim.metadata().name(),
         pluralize(users.len(), "pod")
     ))
-    .advise("To keep the data, export the database first. It keeps working until it is deleted.")
+    .run(KEEP, cancel_command(claim))
     .run(
-        "Then delete the workload of these pods, or scale it to zero.",
+        "To finish the deletion, delete the workload of these pods.",
         format!(
             "kubectl describe pod/{}{}",
             shell_safe(first),
@@ -74,6 +75,42 @@ fn database_in_use(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
         ),
     );
     Some(finding)
+}
+
+fn held_by_workload(
+    view: &AuthorizedView<'_>,
+    claim: PersistentVolumeClaim<'_>,
+) -> Option<Finding> {
+    let workload = view.holding_workload(claim.json())?;
+    let finding = Finding::waiting(format!(
+        "The deletion of claim {} is waiting for {}, whose next pod would find an empty database.",
+        claim.metadata().name(),
+        title(&workload)
+    ))
+    .run(KEEP, cancel_command(claim))
+    .run(
+        "To finish the deletion, delete the workload.",
+        format!("kubectl delete {}", target(&workload)),
+    );
+    Some(finding)
+}
+
+fn cancel_command(claim: PersistentVolumeClaim<'_>) -> String {
+    let name = shell_safe(claim.metadata().name());
+    format!("coracle volume cancel {name}{}", scope(claim.json()))
+}
+
+/// Returns whether a claim is being deleted, or waits for a restore. Its pods may look healthy in
+/// both cases.
+pub(crate) fn needs_attention(view: &AuthorizedView<'_>, claim: &Object) -> bool {
+    let volume = claim.attribute(storage::attribute::VOLUME);
+    let awaits_restore = || {
+        let volume = view.object(PERSISTENT_VOLUMES, "", volume).ok().flatten();
+        volume.is_some_and(|volume| PersistentVolume(&volume).awaits_restore())
+    };
+    // The pods of any other claim wait for its restore, and say so.
+    claim.is_terminating()
+        || (PersistentVolumeClaim(&claim.value(None)).is_database() && awaits_restore())
 }
 
 /// Explains a local volume whose node is lost or removed. The advice is ordered from the option

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_api::resources::{NAMESPACES, NODES, PODS, SERVICES};
+use coracle_api::resources::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES};
 use coracle_api::typed::{AnyObject, Service};
 use coracle_api::{Fields, Object};
 use coracle_base::Timestamp;
@@ -13,7 +13,7 @@ use crate::explanation::find;
 use crate::value::{namespace, title};
 use crate::verdicts::{ABOVE_PODS, Examined, unhealthy};
 use crate::view::to_json;
-use crate::{AuthorizedView, Log, Members, Verdict, copies, pod};
+use crate::{AuthorizedView, Log, Members, Verdict, claim, copies, pod};
 
 /// The maximum number of unhealthy nodes, of unhealthy pods and of other objects that an overview explains.
 const UNHEALTHY_MAX: usize = 10;
@@ -40,6 +40,7 @@ pub struct Overview {
     /// The health of the pods. A completed pod counts as healthy.
     pub pods: Option<HealthSummary>,
     /// The first ten workloads and Services that are failing, unless an unhealthy pod is the cause.
+    /// Claims that are being deleted and databases that wait for a restore come first.
     #[serde(default)]
     pub failing: Vec<UnhealthyObject>,
     /// One sentence for each way in which claims depend on a single node, the worst first. It is
@@ -270,9 +271,18 @@ fn failing(view: &AuthorizedView<'_>, namespace: &str) -> Vec<UnhealthyObject> {
                 .filter(move |object| !is_part(object)),
         )
     });
-    examined
+    let failing = examined
         .filter(|examined| examined.finding.verdict != Verdict::Waiting)
-        .filter(|examined| !examined.finding.involved.iter().any(is_shown))
+        .filter(|examined| !examined.finding.involved.iter().any(is_shown));
+    let claims = view
+        .list(PERSISTENT_VOLUME_CLAIMS, namespace)
+        .unwrap_or_default();
+    let claims = claims
+        .into_iter()
+        .map(AsRef::as_ref)
+        .filter(|object| claim::needs_attention(view, object));
+    unhealthy(view, claims)
+        .chain(failing)
         .take(UNHEALTHY_MAX)
         .map(UnhealthyObject::new)
         .collect()

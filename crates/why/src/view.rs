@@ -189,6 +189,14 @@ impl<'a> AuthorizedView<'a> {
         }
     }
 
+    /// Returns a workload that holds the deleted database of a claim that the caller has read.
+    pub(crate) fn holding_workload(&self, claim: &Value) -> Option<Value> {
+        let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, namespace(claim), name(claim));
+        let workload = scope::holding_workload(self.view, self.view.object(&key)?)?;
+        self.check(workload.key()).ok()?;
+        Some(to_json(workload))
+    }
+
     /// Returns the incidents of a namespace, or of all namespaces if `namespace` is empty.
     pub(crate) fn incidents(&self, namespace: &str) -> Vec<&'a Arc<Object>> {
         let mut events = if namespace.is_empty() {

@@ -81,6 +81,7 @@ async fn the_certificate_of_a_worker_opens_no_route_of_full_members() {
             "POST /coracle/v1/images/offer?name=web",
             "GET /coracle/v1/images/contents?name=web&node=desk",
             "GET /coracle/v1/volumes/files?name=data&node=desk",
+            "GET /coracle/v1/volumes/kept?node=desk",
             "PUT /coracle/v1/volumes/files?upload=a&offset=0&node=desk",
         ] {
             let (method, path) = route.split_once(' ').unwrap();

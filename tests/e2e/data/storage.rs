@@ -12,7 +12,7 @@ use crate::tests;
 tests! {
     postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
     a_guest_finds_its_directory_again_until_the_claim_is_deleted: [],
-    the_files_of_a_deleted_claim_do_not_return_after_a_power_cut: [Root, Cgroups, Program("mkfs.ext4"), Python("fcntl")],
+    the_purged_files_of_a_claim_do_not_return_after_a_power_cut: [Root, Cgroups, Program("mkfs.ext4"), Python("fcntl")],
     a_guest_cannot_write_more_than_its_claim_holds_until_the_claim_grows: [],
     a_sub_path_that_leaves_its_volume_is_a_configuration_error: [],
     commands_name_the_claims_and_pods_that_they_put_at_risk: [Members(3)],
@@ -97,7 +97,7 @@ fn a_guest_finds_its_directory_again_until_the_claim_is_deleted() {
     assert!(!directory.exists());
 }
 
-fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
+fn the_purged_files_of_a_claim_do_not_return_after_a_power_cut() {
     let mut cluster = Cluster::not_started();
     let machine = Machine::new(cluster.directory(), Size::USUAL).unwrap();
     cluster.start(&["--name", "own", "--listen", &format!("{}:0", cluster.ip())]);
@@ -121,6 +121,7 @@ fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
     cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| {
         list["items"][0].is_null()
     });
+    cluster.coracle(&["volume", "purge", "--all", "--yes"]).ok();
     cluster.kill();
     machine.cut_power().unwrap();
     let left: Vec<_> = fs::read_dir(directory.parent().unwrap()).unwrap().collect();

@@ -20,6 +20,7 @@ tests! {
     the_guide_from_source_to_a_service_holds: [Namespaces, Program("curl"), WasmTargets, Members(3)],
     the_guide_to_yaml_over_http_holds: [Namespaces, Program("curl")],
     the_guide_to_restoring_a_namespace_holds: [Namespaces],
+    the_guide_to_undoing_a_deletion_holds: [Namespaces],
     the_guide_to_compose_holds: [
         Namespaces, Docker, OwnDocker, Fuse, Members(3), Busy, Program("curl"), Compose,
         Program("nginx"), Program("pg_ctlcluster"), Program("redis-server")
@@ -284,6 +285,14 @@ fn the_guide_to_restoring_a_namespace_holds() {
     follow_on(
         &Machines::new(),
         include_str!("../../../docs/guides/restore.md"),
+    );
+}
+
+fn the_guide_to_undoing_a_deletion_holds() {
+    follow(
+        &Machines::new(),
+        include_str!("../../../docs/guides/undo.md"),
+        &[],
     );
 }
 

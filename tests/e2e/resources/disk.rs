@@ -8,6 +8,7 @@ use std::process::Command;
 
 use serde_json::json;
 
+use crate::data::kept_files::{local_claim, until_kept};
 use crate::harness::{Cluster, Notes, Options, eventually, finish, machines, program};
 use crate::tests;
 
@@ -16,6 +17,7 @@ tests! {
     a_deleted_file_of_a_claim_frees_the_disk_while_the_program_keeps_writing: [WasmTargets],
     a_member_runs_starts_and_accepts_deletions_on_a_full_disk: [Namespaces],
     a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members: [Namespaces, Members(3)],
+    kept_files_go_before_a_low_disk_puts_the_node_under_pressure: [Namespaces],
     why_advises_freeing_space_for_a_database_on_a_full_disk: [Namespaces],
     a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_write: [Program("prlimit")],
 }
@@ -287,6 +289,39 @@ fn a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_
     for name in answered {
         cluster.get(&format!("{MAPS}/{name}"));
     }
+}
+
+fn kept_files_go_before_a_low_disk_puts_the_node_under_pressure() {
+    let mut cluster = Cluster::not_started();
+    fs::create_dir_all(cluster.data_dir()).unwrap();
+    let disk = SmallDisk::over(&cluster.data_dir());
+    cluster.start(&["--name", "a", "--listen", &format!("{}:0", cluster.ip())]);
+    for name in ["old", "new"] {
+        fs::write(
+            local_claim(&cluster, name, "a").join("file"),
+            vec![1; 4 << 20],
+        )
+        .unwrap();
+        cluster.delete(&format!("pvc/{name}"));
+        until_kept(&cluster, &format!("default/{name}"), 1);
+    }
+
+    let space = rustix::fs::statvfs(&disk.0).unwrap();
+    let free = usize::try_from(space.f_bavail * space.f_frsize).unwrap();
+    fs::write(disk.0.join("videos"), vec![1; free - (2 << 20)]).unwrap();
+    cluster.wait("an Event names the claim", "/api/v1/events", |events| {
+        events
+            .to_string()
+            .contains("default/old, because the disk is almost full")
+    });
+    until_kept(&cluster, "default/old", 0);
+    until_kept(&cluster, "default/new", 1);
+    assert!(
+        !cluster
+            .read("node/a")
+            .text
+            .contains("KubeletHasDiskPressure")
+    );
 }
 
 fn why_advises_freeing_space_for_a_database_on_a_full_disk() {

@@ -91,6 +91,9 @@ pub struct ClusterSettings {
     /// etcd's `--quota-backend-bytes`. It must be at least 4 MiB. The default, 0, derives the quota
     /// from the memory of the smallest voter.
     pub store_quota_bytes: u64,
+    /// How many seconds a node keeps the files of a deleted or replaced claim, up to 31,536,000
+    /// (365 days). The default is a week, and 0 keeps none.
+    pub volume_retention_seconds: u64,
 }
 
 impl Default for ClusterSettings {
@@ -102,6 +105,7 @@ impl Default for ClusterSettings {
             deny_service_external_ips: false,
             pod_security: PodSecurityLevel::Privileged,
             store_quota_bytes: 0,
+            volume_retention_seconds: 7 * 86_400,
         }
     }
 }
@@ -117,6 +121,8 @@ pub enum SettingsError {
     VoterTimeout,
     #[error("the store quota must be at least {} MiB", STORE_QUOTA_MIN >> 20)]
     StoreQuota,
+    #[error("the volume retention must be at most 365 days")]
+    VolumeRetention,
 }
 
 /// The stored object that holds the settings.
@@ -143,6 +149,11 @@ impl ClusterSettings {
         Duration::from_secs(self.node_grace_seconds)
     }
 
+    /// How long a node keeps the files of a deleted or replaced claim.
+    pub fn volume_retention(&self) -> Duration {
+        Duration::from_secs(self.volume_retention_seconds)
+    }
+
     /// The interval of a node's heartbeats.
     pub fn heartbeat_interval(&self) -> Duration {
         HEARTBEAT_INTERVAL.min(self.node_grace() / HEARTBEATS_PER_GRACE)
@@ -166,6 +177,9 @@ impl ClusterSettings {
         // Zero is valid: it selects the automatic quota.
         if (1..STORE_QUOTA_MIN).contains(&self.store_quota_bytes) {
             return Err(SettingsError::StoreQuota);
+        }
+        if self.volume_retention_seconds > 365 * 86_400 {
+            return Err(SettingsError::VolumeRetention);
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use super::{BackupKey, ClusterSelector, NamespaceOption};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Volume {
-    /// List the claims with their copies, and how far each copy lags behind
+    /// List the claims with their copies, and the kept files of deleted and replaced claims
     List {
         #[command(flatten)]
         selector: ClusterSelector,
@@ -28,25 +28,14 @@ pub(crate) enum Volume {
         #[command(flatten)]
         claim: Claim,
     },
-    /// Replace a claim's files with those from a backup
+    /// Bring back a deleted claim, or fill a claim from a backup, an archive or a directory
     ///
-    /// The claim is recreated if it no longer exists. The node verifies the files before it stops
-    /// the claim's pods, and does not delete any files.
-    Restore {
-        /// The backup file
-        #[arg(long, value_name = "FILE")]
-        from: PathBuf,
-        /// The node to restore the files to. Defaults to the claim's current node
-        #[arg(long, value_name = "NODE")]
-        to: Option<String>,
-        /// Also delete pods that no controller would recreate
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        key: BackupKey,
-        #[command(flatten)]
-        claim: Claim,
-    },
+    /// Without --from or --kept, this restores the files that the claim had when it was deleted.
+    /// The claim is recreated if it no longer exists. Otherwise its pods are restarted, and its
+    /// present files are kept like those of a deleted claim.
+    Restore(VolumeRestore),
+    /// Destroy the kept files of deleted and replaced claims before they expire
+    Purge(VolumePurge),
     /// Continue a replicated claim from one copy after its majority is lost
     ///
     /// Writes that this copy has not received are lost, even if they were synced. The other copies
@@ -79,11 +68,50 @@ pub(crate) enum Volume {
         #[command(flatten)]
         claim: Claim,
     },
-    /// Cancel a claim's move, restore or conversion, so that its pods start again
+    /// Cancel a claim's pending deletion, move, restore or conversion
     Cancel {
         #[command(flatten)]
         claim: Claim,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct VolumeRestore {
+    /// A backup, an archive that Coracle has written, or a directory
+    #[arg(long, value_name = "PATH")]
+    pub(crate) from: Option<PathBuf>,
+    /// The kept files to restore, as `coracle volume list` shows them
+    #[arg(long, value_name = "ID", conflicts_with = "from")]
+    pub(crate) kept: Option<String>,
+    /// Restore into the claim of this name instead, and leave the original as it is
+    #[arg(long = "as", value_name = "NAME")]
+    pub(crate) new_name: Option<String>,
+    /// The node to restore the files to. Defaults to the node that has kept them, or else to the
+    /// claim's current node
+    #[arg(long, value_name = "NODE")]
+    pub(crate) to: Option<String>,
+    /// Also delete pods that no controller would recreate
+    #[arg(long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) key: BackupKey,
+    #[command(flatten)]
+    pub(crate) claim: Claim,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct VolumePurge {
+    /// The kept files, as `coracle volume list` shows them
+    #[arg(value_name = "ID", required_unless_present = "all")]
+    pub(crate) ids: Vec<String>,
+    /// Destroy all kept files, of all namespaces
+    #[arg(long, conflicts_with = "ids")]
+    pub(crate) all: bool,
+    /// Do not ask for confirmation
+    #[arg(short = 'y', long)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, Args)]

@@ -21,6 +21,7 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
         deny_service_external_ips: args.deny_service_external_ips,
         pod_security: args.pod_security,
         store_quota_bytes: args.store_quota,
+        volume_retention_seconds: args.volume_retention,
     };
     let settings = if change == SettingsChange::default() {
         connection.call(GetSettings, &(), &()).await?
@@ -37,6 +38,7 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
         &settings.deny_service_external_ips.to_string(),
     );
     show("pod-security", settings.pod_security.as_str());
+    show_seconds("volume-retention", settings.volume_retention_seconds);
     match settings.store_quota_bytes {
         0 => show("store-quota", "auto"),
         bytes => show("store-quota", &HumanBytes(bytes).to_string()),

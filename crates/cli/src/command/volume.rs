@@ -3,6 +3,7 @@
 
 mod convert;
 mod export;
+mod kept;
 pub(super) mod replicated;
 pub(super) mod restore;
 
@@ -10,7 +11,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::api::storage::{FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, Move};
-use coracle::api::typed::{Node, PersistentVolume};
+use coracle::api::typed::{AnyObject, Node, PersistentVolume};
+use coracle_routes::table::CancelClaimDeletion;
+use coracle_routes::types::ClaimParameters;
 use coracle_volume::ReplicatedVolume;
 use http::Method;
 use serde_json::{Value, json};
@@ -29,7 +32,12 @@ const ATTEMPTS_MAX: usize = 20;
 
 pub(crate) async fn run(command: Volume) -> Result<()> {
     match command {
-        Volume::List { selector } => replicated::list(&selector).await,
+        Volume::List { selector } => {
+            let connection = connection::connect(&selector).await?;
+            replicated::list(&connection).await?;
+            kept::list(&connection).await;
+            Ok(())
+        }
         Volume::Revive { claim, from, yes } => {
             let revival = replicated::Revival {
                 from,
@@ -68,35 +76,67 @@ pub(crate) async fn run(command: Volume) -> Result<()> {
             };
             finish_move(&connection, &claim, &transfer).await
         }
-        Volume::Restore {
-            claim,
-            from,
-            to,
-            force,
-            key,
-        } => restore::run(&claim, &from, &key, to, force).await,
+        Volume::Restore(arguments) => restore::run(arguments).await,
+        Volume::Purge(arguments) => kept::purge(&arguments).await,
         Volume::Export(arguments) => export::run(&arguments),
         Volume::Convert { claim, force } => {
             convert::run(&claim, convert::Conversion { force }).await
         }
-        Volume::Cancel { claim } => {
-            let connection = connection::connect(&claim.selector).await?;
-            let volume = volume_of(&connection, &claim).await?;
-            ensure!(
-                annotation(&volume, MOVE).is_some(),
-                "the claim {} is not being moved",
-                claim.name
-            );
-            annotate(
-                &connection,
-                &volume,
-                json!({MOVE: null, MOVE_FAILED: "a user cancelled it"}),
-            )
-            .await?;
-            print_line(&format!("The claim {} {}.", claim.name, stays(&volume)));
-            Ok(())
-        }
+        Volume::Cancel { claim } => cancel(&claim).await,
     }
+}
+
+async fn cancel(claim: &Claim) -> Result<()> {
+    let connection = connection::connect(&claim.selector).await?;
+    let name = &claim.name;
+    let found = find_claim(&connection, claim).await?.with_context(|| {
+        format!("the claim {name} is not found; if it was deleted, `coracle volume restore` brings it back")
+    })?;
+    if is_terminating(&found) || is_terminating(&bound_volume(&connection, claim).await?) {
+        let parameters = ClaimParameters {
+            namespace: claim.namespace.on(&connection).to_owned(),
+            name: name.clone(),
+        };
+        connection
+            .call(CancelClaimDeletion, &parameters, &())
+            .await?;
+        print_line(&format!("The claim {name} is no longer being deleted."));
+        return Ok(());
+    }
+    let volume = volume_of(&connection, claim).await?;
+    ensure!(
+        annotation(&volume, MOVE).is_some(),
+        "the claim {name} is not being moved or deleted"
+    );
+    let annotations = json!({MOVE: null, MOVE_FAILED: "a user cancelled it"});
+    annotate(&connection, &volume, annotations).await?;
+    print_line(&format!("The claim {name} {}.", stays(&volume)));
+    Ok(())
+}
+
+fn is_terminating(object: &Value) -> bool {
+    AnyObject(object).metadata().deletion_timestamp().is_some()
+}
+
+async fn find_claim(connection: &Connection, claim: &Claim) -> Result<Option<Value>> {
+    let path = claim_path(connection, claim);
+    let (code, body) = connection
+        .send(Method::GET, &path, None, Vec::new())
+        .await?;
+    (code != 404)
+        .then(|| connection::parse_json(code, &body))
+        .transpose()
+}
+
+/// Returns the Nodes that can store files, which fake ones cannot.
+async fn real_nodes(connection: &Connection) -> Result<Vec<Value>> {
+    let list = connection.get("/api/v1/nodes").await?;
+    let nodes = coracle::api::json::items(&list, "items").iter();
+    Ok(nodes.filter(|node| is_real(node)).cloned().collect())
+}
+
+fn is_real(node: &Value) -> bool {
+    node["status"]["runtimeHandlers"].is_array()
 }
 
 async fn finish_move(connection: &Connection, claim: &Claim, transfer: &Move) -> Result<()> {
@@ -137,7 +177,7 @@ pub(super) async fn check(connection: &Connection, volume: &Value, to: &str) -> 
         .await?;
     ensure!(Node(&node).is_ready(), "node {to} is not ready");
     ensure!(
-        node["status"]["runtimeHandlers"].is_array(),
+        is_real(&node),
         "node {to} is a fake node, or its Coracle is too old"
     );
     ensure!(

@@ -20,7 +20,7 @@ use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 
-use super::scope::DATABASE_PREFIX;
+use super::scope::{DATABASE_PREFIX, WORKLOADS};
 use crate::object::{read, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
@@ -38,7 +38,7 @@ impl Controller for PersistentVolumeController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![
+        let mut watches = vec![
             Watch::of(PERSISTENT_VOLUME_CLAIMS, |view, claim| {
                 let volumes = view.indexed(
                     &PERSISTENT_VOLUMES,
@@ -63,10 +63,16 @@ impl Controller for PersistentVolumeController {
                 let volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &node.key().name);
                 keys(volumes).chain(claims_naming(view, "")).collect()
             }),
-        ]
+        ];
+        watches.extend(WORKLOADS.map(|resource| {
+            Watch::of_latest(resource, |view, workload| {
+                deleted_databases(view, &workload.key().namespace).collect()
+            })
+        }));
+        watches
     }
 
-    fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
+    fn reconcile(&mut self, Context { view, now, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
         let before = self.reported.remove(key);
         let Some((object, value)) = read(view, key) else {
             return Outcome::default();
@@ -74,7 +80,7 @@ impl Controller for PersistentVolumeController {
         let actions = if key.resource == PERSISTENT_VOLUMES {
             volume::reconcile(view, &object, PersistentVolume(&value))
         } else {
-            claim::reconcile(view, &object, PersistentVolumeClaim(&value))
+            claim::reconcile(view, &object, PersistentVolumeClaim(&value), now.wall)
         };
         if !actions.is_empty() && actions.iter().all(|action| action.verb() == Verb::Event) {
             self.reported.insert(key.clone(), actions.clone());

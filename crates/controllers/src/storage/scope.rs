@@ -3,12 +3,16 @@
 use std::sync::Arc;
 
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
-use coracle_api::resources::PODS;
+use coracle_api::resources::{
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    STATEFUL_SETS,
+};
 use coracle_api::selector::{is_dns_label, is_dns_subdomain};
-use coracle_api::typed::PersistentVolumeClaim;
+use coracle_api::storage::DELETED_IN_USE;
+use coracle_api::typed::{AnyObject, PersistentVolumeClaim};
 use coracle_api::well_known::POD_TEMPLATE_HASH_LABEL;
 use coracle_api::workload::pod::is_terminal;
-use coracle_api::{Object, OwnerReference};
+use coracle_api::{GroupResource, Object, OwnerReference};
 use coracle_store::View;
 use serde_json::Value;
 
@@ -18,6 +22,16 @@ pub const CHARS_MAX: usize = 253;
 pub const DATABASE_PREFIX: &str = "sqlite";
 /// The annotation of a database's claim that has its `serviceAccount`, `scope` and `label` as JSON.
 pub const DATABASE_ORIGIN: &str = "coracle.dev/database-origin";
+/// The resources whose objects create pods.
+pub(super) const WORKLOADS: [GroupResource; 7] = [
+    DEPLOYMENTS,
+    STATEFUL_SETS,
+    DAEMON_SETS,
+    REPLICA_SETS,
+    REPLICATION_CONTROLLERS,
+    CRON_JOBS,
+    JOBS,
+];
 
 /// Returns whether a scope or the name of a bucket may contain the character.
 pub fn is_plain_char(c: char) -> bool {
@@ -49,6 +63,27 @@ pub fn database_users<'a>(
             && pod.metadata().deletion_grace_period_seconds != Some(0)
             && Owner::of_pod(view, pod).may_open(claim)
     })
+}
+
+/// Returns a workload that holds a database which was deleted while in use. Otherwise a forgotten
+/// deletion would finish between two of its pods, and the next would start on an empty database.
+pub fn holding_workload<'a>(view: &'a View, claim: &Object) -> Option<&'a Arc<Object>> {
+    let value = claim.value(None);
+    if !AnyObject(&value)
+        .conditions()
+        .of_type(DELETED_IN_USE)
+        .is_true()
+    {
+        return None;
+    }
+    let holds = |workload: &&Arc<Object>| {
+        !workload.is_terminating()
+            && Owner::of_workload(view, workload).is_some_and(|owner| owner.may_open(claim))
+    };
+    let namespace = Some(&*claim.key().namespace);
+    WORKLOADS
+        .iter()
+        .find_map(|resource| view.list(resource, namespace).find(holds))
 }
 
 /// The ServiceAccount and the scope to which a pod's buckets and databases belong.

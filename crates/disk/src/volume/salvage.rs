@@ -8,7 +8,7 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use coracle_base::Timestamp;
-use coracle_raft::LogEntry;
+use coracle_raft::{LogEntry, SnapshotMark};
 use coracle_volume::copy::Replay;
 use coracle_volume::{Backend, Block, DamagedFile, FileError, Operation, PAGE_BYTES, Tree};
 use parking_lot::Mutex;
@@ -32,6 +32,8 @@ pub struct Salvage {
     pages: Mutex<SalvagedPages>,
     /// The blocks that a read could not correct.
     damaged: Mutex<BTreeSet<Block>>,
+    /// Whether reading such a block fails instead.
+    is_strict: bool,
     _lock: Option<LogLock>,
 }
 
@@ -78,8 +80,42 @@ impl Salvage {
             damaged: Mutex::default(),
             tree,
             has_whole_log,
+            is_strict: false,
             _lock: lock,
         })
+    }
+
+    /// Like [`Self::open`], but any loss is an error, here or when a damaged block is read.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the end of the log is unreadable.
+    pub fn open_intact(path: &Path) -> Result<Self, Error> {
+        let salvage = Self::open(path)?;
+        if !salvage.has_whole_log {
+            let message = format!(
+                "the log in {} is damaged; `coracle volume export --copy` saves what is left",
+                path.display()
+            );
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        }
+        Ok(Self {
+            is_strict: true,
+            ..salvage
+        })
+    }
+
+    /// Returns the last entry in the log of a copy that is not running, or `None` if the log is
+    /// unreadable before its end.
+    pub fn last_entry(path: &Path) -> Option<SnapshotMark> {
+        let directory = DataDirectory::of_volume(&machine(), path);
+        let bytes = readable_start(&directory, &directory.log_path()).ok()?;
+        let SalvagedLog { log, is_complete } = SalvagedLog::read(&bytes);
+        let last = log.entries.last().map(|entry| SnapshotMark {
+            index: entry.index,
+            term: entry.term,
+        });
+        is_complete.then(|| last.unwrap_or(log.snapshot.mark))
     }
 
     /// Returns the losses. It knows a damaged block only once that has been read.
@@ -113,6 +149,9 @@ impl Backend for Salvage {
             let _ = self.pages.lock().read(pages, &mut bytes);
         }
         if Block::of(&bytes) != block {
+            if self.is_strict {
+                return Err(FileError::Damaged);
+            }
             self.damaged.lock().insert(block);
         }
         let part = bytes.get(offset..offset + buffer.len());

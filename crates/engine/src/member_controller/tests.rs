@@ -1,5 +1,6 @@
 mod conversion;
 mod images;
+mod retention;
 
 use std::collections::BTreeMap;
 
@@ -337,6 +338,10 @@ fn a_missing_recorded_directory_is_reported_and_not_recreated() {
     );
 }
 
+fn releases_own_directory(call: &DirectoryCall) -> bool {
+    matches!(call, DirectoryCall::Release { directory, .. } if directory.as_os_str() == "/data/volumes/v")
+}
+
 #[test]
 fn a_deleted_volume_keeps_its_finalizer_until_its_own_directory_is_gone() {
     let metadata = json!({"finalizers": [DIRECTORY], "annotations": {DIRECTORY: "/etc"}, "deletionTimestamp": "2026-01-01T00:00:00Z"});
@@ -350,10 +355,9 @@ fn a_deleted_volume_keeps_its_finalizer_until_its_own_directory_is_gone() {
             recorded: None
         }
     );
-    assert_eq!(
-        driver.call(found(&key, Some("/data/volumes/v"))),
-        DirectoryCall::Remove("/data/volumes/v".into())
-    );
+    assert!(releases_own_directory(
+        &driver.call(found(&key, Some("/data/volumes/v")))
+    ));
     assert!(
         driver.write(Input::CallFinished(
             key.clone(),
@@ -378,10 +382,7 @@ fn the_removal_of_a_directory_that_is_gone_already_is_made_durable_before_the_fi
         json!({"metadata": metadata, "spec": {"persistentVolumeReclaimPolicy": "Delete"}}),
     );
     driver.call(Input::Wake);
-    assert_eq!(
-        driver.call(found(&key, None)),
-        DirectoryCall::Remove("/data/volumes/v".into())
-    );
+    assert!(releases_own_directory(&driver.call(found(&key, None))));
 }
 
 #[test]

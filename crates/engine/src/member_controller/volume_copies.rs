@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUMES};
-use coracle_api::storage::attribute;
+use coracle_api::storage::kept::KeptSpec;
+use coracle_api::storage::{self, attribute};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Revision, Uid, UserInfo};
 use coracle_controllers::Watch;
@@ -18,7 +19,7 @@ use coracle_volume::{ReplicatedVolume, placement_annotations, report_annotations
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Context, MemberController, Requeue, Step};
+use super::{Context, MemberController, Requeue, Step, kept_files_of};
 use crate::recovery::FIRST_MEMBER;
 use crate::{ClusterRecord, MemberRecord, Wants};
 
@@ -64,6 +65,8 @@ pub struct PlacedVolume {
     pub capacity: u64,
     /// `NAMESPACE/NAME`; empty for a free volume.
     pub claim: String,
+    /// What it takes to create the claim again; `None` while there is no claim.
+    pub spec: Option<KeptSpec>,
     /// The full members that run the placement's nodes, by the node's name.
     pub members: BTreeMap<String, MemberId>,
     /// The report of this node that the API has.
@@ -128,10 +131,14 @@ impl VolumeCopies {
             .filter(|member| placement.copy_on(&member.name).is_some())
             .map(|member| (member.name, member.id))
             .collect();
+        let claim = storage::claim_of(object)
+            .and_then(|claim| view.object(&claim))
+            .filter(|claim| claim.attribute(attribute::VOLUME) == &*object.key().name);
         Some(PlacedVolume {
             placement,
             capacity: u64::try_from(capacity).unwrap_or(0),
             claim: object.attribute(attribute::CLAIM).to_owned(),
+            spec: claim.map(|claim| kept_files_of(object, Some(claim)).spec),
             members,
             report: reports.remove(&self.node),
         })

@@ -1,5 +1,5 @@
 //! Manages the directories of a node's local volumes: creates one for a new PersistentVolume, finds
-//! it again after a move, and removes it with the volume.
+//! it again after a move, and releases it with the volume.
 //!
 //! The volume controller decides which volumes exist. A directory without a volume is never
 //! touched, because the cluster may have been restored from a backup that predates it.
@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::storage::kept::KeptFiles;
 use coracle_api::storage::{DIRECTORY, DIRECTORY_FAILED, VOLUME_PROTECTION, attribute};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, UserInfo};
@@ -15,7 +16,7 @@ use coracle_controllers::Watch;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::{Context, DriverError, MemberController, Requeue, Step};
+use super::{Context, DriverError, MemberController, Requeue, Step, kept_files_of};
 
 /// A disk operation. The driver returns an error, or a [`Found`] that is empty except for `Find`.
 #[derive(Debug, PartialEq, Eq)]
@@ -37,6 +38,11 @@ pub enum DirectoryCall {
     },
     /// Durably removes a directory, its files and its claim record. They need not exist.
     Remove(PathBuf),
+    /// Like `Remove`, but if the directory has files, the driver keeps them under another name.
+    Release {
+        directory: PathBuf,
+        files: Box<KeptFiles>,
+    },
 }
 
 /// The result of [`DirectoryCall::Find`].
@@ -142,7 +148,7 @@ impl Volume {
         self.object.metadata().deletion_timestamp.is_some()
     }
 
-    /// Removes the directory if the reclaim policy is `Delete`, and then the finalizer.
+    /// Releases the directory if the reclaim policy is `Delete`, and then the finalizer.
     fn release(self, found: Found) -> Step<VolumeDirectories> {
         if !self.has(DIRECTORY) {
             return self.clear_failure();
@@ -153,12 +159,14 @@ impl Volume {
         if self.value["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
             return release(self);
         }
-        // Remove the directory even if it looks absent. It could reappear after a power failure, if
+        // Release the directory even if it looks absent. It could reappear after a power failure, if
         // an earlier removal was killed before its sync.
         let directory = found.existing.unwrap_or(found.own);
-        self.call(DirectoryCall::Remove(directory), move |volume, _| {
-            release(volume)
-        })
+        let files = Box::new(kept_files_of(&self.object, None));
+        self.call(
+            DirectoryCall::Release { directory, files },
+            move |volume, _| release(volume),
+        )
     }
 
     /// Creates the directory of a new volume, and records the path of a new or moved one.

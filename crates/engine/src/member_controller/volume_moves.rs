@@ -45,9 +45,10 @@ pub enum MoveCall {
     /// Copies the files from the named node to a staging directory, and verifies them there.
     Copy(String),
     /// Unpacks the upload with this ID to the staging directory, and verifies the files there.
+    /// The ID may also name kept files.
     Unpack(String),
     /// Durably makes the staging directory the volume's directory. An existing directory is
-    /// renamed.
+    /// kept.
     Install,
     /// Removes the staging directory, the upload for the request with this ID, and the mark of a
     /// restored directory.
@@ -327,6 +328,10 @@ fn source_node(volume: &Object, move_spec: &Move) -> String {
 
 /// Returns the reason why a move cannot start, if any.
 fn refusal(view: &View, volume: &Object, move_spec: &Move, pods: &[Arc<Object>]) -> Option<String> {
+    // A restored cluster gets all that its backup holds, whatever becomes of the claim afterward.
+    if move_spec.id == replicated::RESTORED_ID {
+        return None;
+    }
     let from = volume.attribute(attribute::NODE);
     let claim = storage::claim_of(volume);
     let claim = claim

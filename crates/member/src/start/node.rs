@@ -124,10 +124,12 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
         let directories = volume_directories(process, member.id);
         member.spawn(
             "the volume controller",
-            member
-                .api
-                .volumes()
-                .run(directories, member.reconciler(), member.reconciler()),
+            member.api.volumes().run(
+                directories,
+                member.reconciler(),
+                member.reconciler(),
+                member.reconciler(),
+            ),
         );
     }
     if options.has_node() && options.clock == ClusterClock::System {
@@ -156,7 +158,7 @@ fn volume_directories(process: &Process, id: MemberId) -> Directories {
     let docker = process.settings.docker.clone();
     #[cfg(not(feature = "docker"))]
     let docker = None;
-    Directories::new(directory, docker)
+    Directories::new(directory, docker, process.settings.eviction.clone())
 }
 
 /// Starts the controller that deletes the Nodes of removed members. This member must already be in

@@ -181,6 +181,7 @@ pub(super) async fn join(
         let shutdown = api.replica.shutdown.clone();
         let meter = Meter {
             images,
+            volumes: Arc::clone(&process.nodes.volumes),
             shutdown,
             node: config.name.clone(),
             directory: data_dir.map_or_else(std::env::temp_dir, Path::to_owned),

@@ -12,10 +12,12 @@ use coracle_member_handle::{Error, ErrorKind};
 use coracle_node::{Availability, Measurements, NodeConfig, Signal};
 use coracle_node_driver::images::Images;
 use coracle_node_driver::node::NodeMessage;
+use coracle_node_driver::volumes::VolumeNodes;
 use coracle_os::{Amount, disk, machine};
 #[cfg(feature = "wasm")]
 use coracle_runtime_wasm::NodeMemory;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::config::ClusterConfig;
 use crate::heap;
@@ -29,6 +31,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The fastest rate at which other processes are assumed to allocate memory, in bytes per
 /// millisecond. The next measurement is scheduled before they could use up what is left.
 const FILL_RATE: u64 = 4 << 20;
+/// How long the purge of kept files may take before the node agent learns of a low disk.
+const PURGE_WAIT: Duration = Duration::from_secs(30);
 
 /// Sets the node's eviction thresholds and reserved resources. Returns the memory limit for all
 /// guests combined, in bytes.
@@ -78,6 +82,7 @@ pub(super) struct Meter {
         expect(dead_code, reason = "it names the data directory of Docker Engine")
     )]
     pub(super) images: Arc<Images>,
+    pub(super) volumes: Arc<VolumeNodes>,
     pub(super) shutdown: tokio_util::sync::CancellationToken,
     pub(super) node: String,
     /// A directory on the file system that holds the node's state.
@@ -92,6 +97,7 @@ impl Meter {
     pub(super) async fn run(self, messages: mpsc::UnboundedSender<NodeMessage>) {
         let measure = async {
             let mut resolver = None;
+            let mut purging_since = None;
             loop {
                 // A laptop gets different name servers and search domains on each network.
                 let newest = super::machine::machine_resolver();
@@ -101,7 +107,14 @@ impl Meter {
                         coracle_node::Input::Resolver(newest),
                     ));
                 }
-                let (measurements, interval) = self.measure();
+                let (mut measurements, interval) = self.measure();
+                // Kept files go first, so that they cost no pod and do not taint the node.
+                if !self.volumes.reclaim_disk(&self.node, &self.directory) {
+                    purging_since = None;
+                } else if purging_since.get_or_insert_with(Instant::now).elapsed() < PURGE_WAIT {
+                    measurements
+                        .retain(|signal, _| matches!(signal, Signal::Memory | Signal::Pids));
+                }
                 let _ = messages.send(NodeMessage::agent(
                     self.node.as_str(),
                     coracle_node::Input::Measured(measurements),

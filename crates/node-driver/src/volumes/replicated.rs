@@ -12,9 +12,10 @@ use coracle_disk::NewFile;
 use coracle_engine::member_controller::{ImportCall, ImportSource};
 use coracle_peers::transfer::{self, Chunks, blocking};
 use coracle_volume::{FileSystem, InodeId};
+use coracle_volume_driver::kept::Kept;
 use serde_json::Value;
 
-use super::{Directories, RESTORED, VolumeError, Volumes, archive, replaced, upload_file};
+use super::{Directories, RESTORED, VolumeError, Volumes, archive};
 use crate::claims::VOLUMES;
 
 impl Volumes {
@@ -55,7 +56,8 @@ impl Volumes {
             ImportCall::SaveAside { epoch } => {
                 let volume = self.mount(name, epoch).await?;
                 let directory = directories.root()?.join(VOLUMES).join(name);
-                blocking(move || save_aside(&*volume, &directory)).await
+                let replaced = Kept::beside(&directory, self.replaced_files(name)?);
+                blocking(move || save_aside(&*volume, replaced)).await
             }
             ImportCall::Import { epoch, source } => {
                 let is_live = source == ImportSource::Directory;
@@ -96,7 +98,7 @@ impl Volumes {
         source: ImportSource,
     ) -> Result<Box<dyn io::Read + Send>, VolumeError> {
         let path = match source {
-            ImportSource::Upload(id) => upload_file(&directories.root()?, &id)?,
+            ImportSource::Upload(id) => return self.open_upload(directories, &id).await,
             ImportSource::Restored => restored_archive(&directories.root()?, name),
             ImportSource::Directory => {
                 let files = self.local_files(directories, &self.link.node, name).await?;
@@ -135,13 +137,14 @@ fn write_archive(volume: &dyn FileSystem, out: &mut dyn io::Write) -> io::Result
 }
 
 /// Saves the files that a restore is about to replace, as an archive beside the local volumes.
-fn save_aside(volume: &dyn FileSystem, directory: &Path) -> io::Result<()> {
+fn save_aside(volume: &dyn FileSystem, mut replaced: Kept) -> io::Result<()> {
     let entries = volume.list(InodeId::ROOT).map_err(io::Error::other)?;
     if entries.is_empty() {
         return Ok(());
     }
-    let path = replaced(directory).with_added_extension("tar");
-    let mut file = NewFile::begin(&path)?;
+    replaced.path.add_extension("tar");
+    let path = &replaced.path;
+    let mut file = NewFile::begin(path)?;
     let summary = write_archive(volume, file.file())?;
     if let Some(error) = summary.error {
         // Damaged files may be the reason for the restore. Any other failure must stop it.
@@ -152,5 +155,5 @@ fn save_aside(volume: &dyn FileSystem, directory: &Path) -> io::Result<()> {
         }
         tracing::warn!(path = %path.display(), error, "the archive of the replaced files is incomplete");
     }
-    file.finish()
+    replaced.record(|_| file.finish())
 }

@@ -32,7 +32,8 @@ pub(super) fn directory_call(disk: &NodeDisk, call: DirectoryCall) -> io::Result
                 fs::create_dir_all(root.join(directory))?;
             }
         }
-        DirectoryCall::Remove(directory) => {
+        // Nothing is kept, because nothing can be restored.
+        DirectoryCall::Remove(directory) | DirectoryCall::Release { directory, .. } => {
             let directory = root.join(directory);
             disk.forget(&directory);
             remove_dir(&directory)?;

@@ -89,6 +89,9 @@ pub struct SettingsChange {
     /// At least 4 MiB, or 0 to follow the memory of the smallest voter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store_quota_bytes: Option<u64>,
+    /// 0 to 31,536,000 seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume_retention_seconds: Option<u64>,
 }
 
 /// The options of a backup.

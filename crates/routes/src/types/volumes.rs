@@ -1,5 +1,6 @@
-//! The live state of replicated volumes.
+//! The live state of replicated volumes, and what is left of deleted claims.
 
+use coracle_api::storage::kept::KeptFiles;
 use serde::{Deserialize, Serialize};
 
 /// The replicated volumes of the cluster.
@@ -64,4 +65,39 @@ pub enum CopyState {
     /// Its node does not respond.
     #[default]
     Unreachable,
+}
+
+/// Names a claim.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClaimParameters {
+    /// The claim's namespace. It is required.
+    pub namespace: String,
+    /// The claim's name. It is required.
+    pub name: String,
+}
+
+/// Names the node that keeps files.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeptListParameters {
+    /// The node's name. It is required.
+    pub node: String,
+}
+
+/// Names kept files on a node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeptParameters {
+    /// The node's name. It is required.
+    pub node: String,
+    /// The ID of the files. It is required.
+    pub id: String,
+}
+
+/// The files that a node keeps of deleted and replaced claims.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct KeptList {
+    /// The files that can be restored, in no particular order.
+    pub kept: Vec<KeptFiles>,
 }

@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use coracle_api::resources::PODS;
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PODS};
 use coracle_api::{ObjectKey, Reason, Request, Status, UserInfo};
 use coracle_apiserver::rbac::{
     GuestData, check_exec, check_guest_data, check_images, check_path, check_request,
 };
 use coracle_credentials::keyring::Credential;
+use coracle_engine::update::CancelDeletion;
 use coracle_manifest::route as manifests;
 use coracle_manifest::run::Verb;
 #[cfg(feature = "wasm")]
@@ -419,6 +420,33 @@ impl<'a> Incoming<'a> {
                 reply(PruneImages, &PrunedImages { removed })
             }
             RouteId::ListVolumes => reply(ListVolumes, &server.api.list_volumes().await),
+            RouteId::ListKeptFiles => {
+                let list = server
+                    .api
+                    .volumes()
+                    .list_kept(self.parameters(ListKeptFiles))
+                    .await;
+                let list = list.map_err(|error| Status::bad_request(error.to_string()))?;
+                reply(ListKeptFiles, &list)
+            }
+            RouteId::PurgeKeptFiles => {
+                let purged = server
+                    .api
+                    .volumes()
+                    .purge_kept(self.parameters(PurgeKeptFiles))
+                    .await;
+                purged.map_err(|error| Status::bad_request(error.to_string()))?;
+                reply(PurgeKeptFiles, &Empty {})
+            }
+            RouteId::CancelClaimDeletion => {
+                let named = self.parameters(CancelClaimDeletion);
+                let claim = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &named.namespace, &named.name);
+                server
+                    .api
+                    .update(credential, CancelDeletion { claim })
+                    .await?;
+                reply(CancelClaimDeletion, &Empty {})
+            }
             RouteId::ListNamespaceImages => {
                 self.refuse_parameters_except("this path", &[])?;
                 let namespace = self.parameters(ListNamespaceImages).namespace;

@@ -100,7 +100,7 @@ impl VolumeHost {
             warn(&error);
             self.outcome_without_files(call)
         });
-        if let Err(error) = self.files.delete_needless(call) {
+        if let Err(error) = self.files.delete_needless(call, self.clock.now().wall) {
             warn(&error);
             outcome.must_retry = true;
         }

@@ -177,6 +177,7 @@ impl Cluster {
                 placement: self.placement.clone(),
                 capacity: 1 << 30,
                 claim: "default/data".into(),
+                spec: None,
                 members: members.into(),
                 report: None,
             }),

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{MERGE, POLL, annotate, bound_volume};
-use crate::args::{Claim, ClusterSelector};
+use crate::args::Claim;
 use crate::command::claims;
 use crate::connection::{self, Connection, encode};
 use crate::terminal::{confirm, note, print_line, table};
@@ -80,11 +80,10 @@ async fn volumes_on(connection: &Connection, node: &str) -> Result<Vec<Inspected
     Ok(snapshots.collect())
 }
 
-pub(super) async fn list(selector: &ClusterSelector) -> Result<()> {
-    let connection = connection::connect(selector).await?;
+pub(super) async fn list(connection: &Connection) -> Result<()> {
     let replicated = connection.call(ListVolumes, &(), &()).await?.volumes;
     let mut rows: Vec<[String; 3]> = replicated.iter().map(row).collect();
-    let volumes = claims::items(&connection, VOLUMES, "local claims").await;
+    let volumes = claims::items(connection, VOLUMES, "local claims").await;
     rows.extend(volumes.iter().filter_map(local_row));
     if rows.is_empty() {
         print_line("The cluster has no volumes.");

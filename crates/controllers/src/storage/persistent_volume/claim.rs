@@ -3,16 +3,22 @@
 use std::sync::Arc;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
-use coracle_api::storage::{self, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Decoded, attribute};
+use coracle_api::storage::{
+    self, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, DELETED_IN_USE, Decoded, attribute,
+};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::{Object, ObjectKey};
+use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use super::{provision, uses};
 use crate::Action;
-use crate::object::{is_held_by, notice, patch, patch_status, read, set_finalizer, warning};
-use crate::storage::scope::database_users;
+use crate::object::{
+    conditions_of, is_held_by, notice, patch, patch_status, read, set_condition, set_finalizer,
+    warning,
+};
+use crate::storage::scope::{database_users, holding_workload};
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
@@ -20,6 +26,7 @@ pub(super) fn reconcile(
     view: &View,
     object: &Object,
     claim: PersistentVolumeClaim<'_>,
+    now: Timestamp,
 ) -> Vec<Action> {
     let key = object.key();
     // Only scheduled pods protect a claim, and a force-deleted pod no longer does.
@@ -30,13 +37,19 @@ pub(super) fn reconcile(
     };
     let mut in_use = None;
     if is_held_by(object, CLAIM_PROTECTION) && !view.list(&PODS, Some(&key.namespace)).any(mounts) {
-        let Some(pod) = database_users(view, object).next() else {
+        if let Some(mark) = mark_if_in_use(view, object, claim, now) {
+            return vec![mark];
+        }
+        let holder = database_users(view, object).next();
+        let Some(holder) = holder.or_else(|| holding_workload(view, object)) else {
             return vec![set_finalizer(object, CLAIM_PROTECTION, false)];
         };
         // `kubectl describe` lists only the pods that mount a claim.
-        let pod = &pod.key().name;
-        let message =
-            format!("The database is deleted as soon as no pod may open it. Pod {pod} still may");
+        let message = format!(
+            "The database is deleted as soon as no pod or workload may open it, but {}/{} still may. `coracle volume cancel` keeps it",
+            holder.key().resource.resource,
+            holder.key().name
+        );
         in_use = Some(warning(object, "DatabaseInUse", message));
     }
     let mut actions = match claim.volume_key() {
@@ -46,6 +59,28 @@ pub(super) fn reconcile(
     };
     actions.extend(in_use);
     actions
+}
+
+/// Records that a database was deleted under running pods. Terminating ones do not count, because
+/// whoever stops the pods first means to start empty.
+fn mark_if_in_use(
+    view: &View,
+    object: &Object,
+    claim: PersistentVolumeClaim<'_>,
+    now: Timestamp,
+) -> Option<Action> {
+    database_users(view, object).find(|pod| !pod.is_terminating())?;
+    let mut conditions = conditions_of(claim.json());
+    let message = "The claim stays until the workloads that may open its database are deleted";
+    set_condition(
+        &mut conditions,
+        DELETED_IN_USE,
+        "True",
+        "DatabaseInUse",
+        message,
+        now,
+    );
+    patch_status(object, claim.json(), json!({"conditions": conditions}))
 }
 
 fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -> Vec<Action> {

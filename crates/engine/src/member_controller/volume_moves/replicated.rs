@@ -26,7 +26,7 @@ use super::{
 };
 
 /// The ID of the request that fills a volume with the archive from `snapshot restore`.
-const RESTORED_ID: &str = "restored";
+pub(super) const RESTORED_ID: &str = "restored";
 
 /// An operation on a replicated volume. Those with an `epoch` need this node to be its writer.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub enum ImportCall {
 /// Where the files for a replicated volume are.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ImportSource {
-    /// The upload with this ID.
+    /// The upload or the kept files with this ID.
     Upload(String),
     /// The archive that `snapshot restore` has left in the data directory.
     Restored,

@@ -130,7 +130,11 @@ impl World {
                     self.directory_of(m).volumes.insert(directory, empty);
                 }
             }
-            DirectoryCall::Remove(path) => self.remove_directory(m, &path),
+            // No simulated user restores kept files.
+            DirectoryCall::Remove(path)
+            | DirectoryCall::Release {
+                directory: path, ..
+            } => self.remove_directory(m, &path),
         }
         Found::default()
     }

@@ -1,0 +1,350 @@
+//! Lists, chooses and purges the files that nodes keep of deleted and replaced claims.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle::api::storage::kept::{CopyPosition, KeptFiles, KeptReason};
+use coracle::api::typed::Node;
+use coracle::api::well_known::WORKER_ROLE;
+use coracle_base::{Timestamp, human_duration};
+use coracle_routes::table::{GetSettings, ListKeptFiles, PurgeKeptFiles};
+use coracle_routes::types::{KeptListParameters, KeptParameters};
+use serde_json::Value;
+
+use super::real_nodes;
+use crate::args::VolumePurge;
+use crate::command::claims;
+use crate::connection::{self, Connection};
+use crate::terminal::{confirm, note, print_line, table};
+
+/// How long a node has to list its kept files.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Kept files on one node.
+#[derive(Debug)]
+pub(super) struct Held {
+    pub(super) node: String,
+    is_worker: bool,
+    pub(super) files: KeptFiles,
+}
+
+impl Held {
+    fn position(&self) -> Option<CopyPosition> {
+        self.files.copy.as_ref()?.position
+    }
+}
+
+/// A former state of a claim: the files on one node, or the copies of a replicated volume with the
+/// most advanced first. It is never empty.
+#[derive(Debug)]
+struct Version(Vec<Held>);
+
+impl Version {
+    fn files(&self) -> &KeptFiles {
+        &self.0[0].files
+    }
+
+    fn nodes(&self) -> BTreeSet<&str> {
+        self.0.iter().map(|held| held.node.as_str()).collect()
+    }
+
+    fn node_list(&self) -> String {
+        Vec::from_iter(self.nodes()).join(", ")
+    }
+
+    /// Whether the first copy is known to have every synced write.
+    fn is_current(&self) -> bool {
+        self.files().copy.as_ref().is_none_or(|copy| {
+            let is_present = |voter: &&String| {
+                self.0
+                    .iter()
+                    .any(|held| held.node == **voter && held.position().is_some())
+            };
+            2 * copy.voters.iter().filter(is_present).count() > copy.voters.len()
+        })
+    }
+
+    fn describe(&self) -> String {
+        let files = self.files();
+        let text = format!(
+            "{}: {}, {} at {}, on {}",
+            files.id,
+            files.title(),
+            files.reason,
+            files.time(),
+            self.node_list()
+        );
+        printable(&text)
+    }
+}
+
+/// What the user has said about the files to restore.
+pub(super) struct Wanted<'a> {
+    /// `NAMESPACE/NAME`.
+    pub(super) claim: &'a str,
+    pub(super) id: Option<&'a str>,
+    pub(super) node: Option<&'a str>,
+}
+
+/// The kept files of all nodes.
+#[derive(Debug, Default)]
+pub(super) struct Inventory {
+    /// The newest comes first.
+    versions: Vec<Version>,
+    /// The nodes that did not answer.
+    unknown: Vec<String>,
+}
+
+impl Inventory {
+    /// Asks all nodes, and prints a note for each that does not answer.
+    pub(super) async fn read(connection: &Connection) -> Result<Self> {
+        let mut requests = Vec::new();
+        for node in real_nodes(connection).await? {
+            let name = Node(&node).metadata().name().to_owned();
+            requests.push((name, tokio::spawn(held_by(connection.clone(), node))));
+        }
+        let mut inventory = Self::default();
+        for (node, request) in requests {
+            match request.await? {
+                Ok(all) => inventory.extend(all),
+                Err(error) => {
+                    note(&format!(
+                        "Could not list the kept files of node {node}: {error:#}."
+                    ));
+                    inventory.unknown.push(node);
+                }
+            }
+        }
+        Ok(inventory)
+    }
+
+    fn extend(&mut self, all: Vec<Held>) {
+        // A worker has no copies, and must not pass its files off as the most advanced one.
+        let is_copy = |held: &Held| held.files.copy.is_some() && !held.is_worker;
+        for held in all {
+            let is_same = |version: &&mut Version| {
+                is_copy(&held) && is_copy(&version.0[0]) && version.files().id == held.files.id
+            };
+            match self.versions.iter_mut().find(is_same) {
+                Some(Version(copies)) => {
+                    copies.push(held);
+                    copies.sort_by_key(|copy| Reverse(copy.position()));
+                }
+                None => self.versions.push(Version(vec![held])),
+            }
+        }
+        self.versions
+            .sort_by_cached_key(|version| Reverse(version.files().time()));
+    }
+
+    /// Returns the files to restore. It never guesses, because the newest files of a claim are often
+    /// those of a program that has started empty.
+    pub(super) fn choose(&self, wanted: &Wanted<'_>) -> Result<&Held> {
+        let claim = wanted.claim;
+        let matches = |version: &&Version| {
+            let files = version.files();
+            match wanted.id {
+                Some(id) => files.id == id && (files.claim == claim || files.claim.is_empty()),
+                None => files.claim == claim && files.reason == KeptReason::Deleted,
+            }
+        };
+        let found: Vec<&Version> = self.versions.iter().filter(matches).collect();
+        let version = match found[..] {
+            [] => bail!(
+                "no such files of the claim {claim} are kept; see `coracle volume list`, or name a backup with --from"
+            ),
+            [only] if wanted.id.is_some() => only,
+            // A worker can claim to have any files, and a node that is away may have later ones.
+            [only] if !only.0[0].is_worker && self.unknown.is_empty() => only,
+            _ => {
+                let choices: Vec<String> = found.iter().map(|it| it.describe()).collect();
+                claims::warn("These files are kept:", &choices);
+                bail!("choose the files with --kept ID")
+            }
+        };
+        let best = &version.0[0];
+        let Some(node) = wanted.node else {
+            ensure!(
+                version.is_current(),
+                "the kept copies on {} are no intact majority, so they may lack the latest writes; start the other members, or accept that with --to {}",
+                version.node_list(),
+                best.node
+            );
+            return Ok(best);
+        };
+        let held = version.0.iter().find(|held| held.node == node).with_context(|| {
+            format!("the files are kept on {}, and can only be restored there; move the claim afterward", version.node_list())
+        })?;
+        if !version.is_current() || held.position() < best.position() {
+            note(&format!("The copy on {node} may lack the latest writes."));
+        }
+        Ok(held)
+    }
+}
+
+async fn held_by(connection: Connection, node: Value) -> Result<Vec<Held>> {
+    let metadata = Node(&node).metadata();
+    let is_worker = metadata.labels().get(WORKER_ROLE).is_some();
+    let parameters = KeptListParameters {
+        node: metadata.name().to_owned(),
+    };
+    ensure!(
+        Node(&node).ready().status() != "Unknown",
+        "it is unreachable"
+    );
+    let request = connection.call(ListKeptFiles, &parameters, &());
+    let list = tokio::time::timeout(NODE_TIMEOUT, request)
+        .await
+        .context("timed out")??;
+    let held = list.kept.into_iter().map(|files| Held {
+        node: parameters.node.clone(),
+        is_worker,
+        files,
+    });
+    Ok(held.collect())
+}
+
+/// Escapes control characters, which a worker may have sent.
+fn printable(text: &str) -> String {
+    text.escape_debug().to_string()
+}
+
+/// Prints the table of kept files, if there are any. A user who may list volumes need not have
+/// access to them, so a failure is only a note.
+pub(super) async fn list(connection: &Connection) {
+    match rows(connection).await {
+        Ok(rows) if rows.is_empty() => {}
+        Ok(mut rows) => {
+            rows.insert(
+                0,
+                ["KEPT", "CLAIM", "REASON", "AGE", "EXPIRES IN", "NODES"].map(str::to_owned),
+            );
+            print_line("");
+            table(&rows);
+        }
+        Err(error) => note(&format!("Could not list the kept files: {error:#}.")),
+    }
+}
+
+async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
+    let retention = connection
+        .call(GetSettings, &(), &())
+        .await?
+        .volume_retention();
+    let inventory = Inventory::read(connection).await?;
+    let now = Timestamp::EPOCH + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let row = |version: &Version| {
+        let files = version.files();
+        let age = now.saturating_since(files.time());
+        [
+            printable(&files.id),
+            printable(&files.title()),
+            files.reason.to_string(),
+            human_duration(age),
+            human_duration(retention.saturating_sub(age)),
+            version.node_list(),
+        ]
+    };
+    Ok(inventory.versions.iter().map(row).collect())
+}
+
+pub(super) async fn purge(arguments: &VolumePurge) -> Result<()> {
+    let connection = connection::connect(&arguments.selector).await?;
+    let Inventory {
+        mut versions,
+        unknown,
+    } = Inventory::read(&connection).await?;
+    for id in &arguments.ids {
+        ensure!(
+            versions.iter().any(|version| version.files().id == *id),
+            "no kept files have the ID {id}; `coracle volume list` shows them"
+        );
+    }
+    versions.retain(|version| arguments.all || arguments.ids.contains(&version.files().id));
+    let described: Vec<String> = versions.iter().map(Version::describe).collect();
+    if !claims::warn("This destroys these kept files for good:", &described) {
+        print_line("There is nothing to purge.");
+    } else if !arguments.yes && !confirm("Destroy them?") {
+        bail!("nothing was done; pass --yes to purge the files without confirmation");
+    }
+    for version in &versions {
+        let id = &version.files().id;
+        for node in version.nodes() {
+            let parameters = KeptParameters {
+                node: node.to_owned(),
+                id: id.clone(),
+            };
+            let purged = connection.call(PurgeKeptFiles, &parameters, &()).await;
+            purged.with_context(|| format!("cannot purge the files on node {node}"))?;
+        }
+        print_line(&format!("Purged {}.", printable(id)));
+    }
+    let may_have_more = arguments.all || versions.iter().any(|it| it.files().copy.is_some());
+    ensure!(
+        unknown.is_empty() || !may_have_more,
+        "files may remain on {}; run this command again when all nodes answer",
+        unknown.join(", ")
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle::api::storage::kept::KeptCopy;
+
+    use super::*;
+
+    fn copy(node: &str, term: u64, index: u64) -> Held {
+        let copy = KeptCopy {
+            voters: ["a", "b", "c"].map(str::to_owned).into(),
+            position: Some(CopyPosition {
+                incarnation: 1,
+                term,
+                index,
+            }),
+        };
+        let files = KeptFiles {
+            claim: "shop/data".into(),
+            copy: Some(copy),
+            ..KeptFiles::default()
+        };
+        Held {
+            node: node.into(),
+            is_worker: node == "worker",
+            files,
+        }
+    }
+
+    fn chosen(copies: Vec<Held>, node: Option<&str>) -> Option<String> {
+        let mut inventory = Inventory::default();
+        inventory.extend(copies);
+        let wanted = Wanted {
+            claim: "shop/data",
+            id: None,
+            node,
+        };
+        Some(inventory.choose(&wanted).ok()?.node.clone())
+    }
+
+    #[test]
+    fn the_longer_log_of_a_former_writer_is_not_chosen() {
+        assert_eq!(
+            chosen(vec![copy("a", 1, 9), copy("b", 2, 5)], None).unwrap(),
+            "b"
+        );
+    }
+
+    #[test]
+    fn a_minority_of_the_copies_is_restored_only_if_its_node_is_named() {
+        assert_eq!(chosen(vec![copy("a", 1, 9)], None), None);
+        assert_eq!(chosen(vec![copy("a", 1, 9)], Some("a")).unwrap(), "a");
+    }
+
+    #[test]
+    fn a_worker_cannot_offer_the_most_advanced_copy() {
+        let copies = vec![copy("a", 1, 9), copy("b", 1, 9), copy("worker", 7, 7)];
+        assert_eq!(chosen(copies, None), None);
+    }
+}

@@ -1,0 +1,274 @@
+//! Decides when a node purges the files that it has kept of deleted and replaced claims.
+//!
+//! A node keeps all such files at first, so this is the only place that destroys them unasked. It
+//! needs no majority to free a disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coracle_api::cluster::settings::{ClusterSettings, SETTINGS};
+use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
+use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
+use coracle_api::storage::attribute;
+use coracle_api::storage::kept::{KeptFiles, KeptSpec};
+use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
+use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
+use coracle_base::{Instant, Now, Rng};
+use coracle_controllers::Watch;
+use coracle_store::View;
+use serde_json::Value;
+
+use super::{Context, DriverError, MemberController, Requeue, Step};
+
+/// The most volumes that a node keeps, so that a workload with short-lived claims cannot make the
+/// list endless.
+const KEPT_MAX: usize = 1_000;
+/// How long files must look expired before they are purged, in case the clock is briefly wrong.
+const EXPIRY_GRACE: Duration = Duration::from_mins(10);
+/// How often a node that keeps files looks at their age. The driver reports a full disk sooner.
+const POLL: Duration = Duration::from_mins(1);
+
+/// Describes a volume's files for the node that is about to keep them, which adds an ID and a time.
+pub fn kept_files_of(volume: &Object, claim: Option<&Object>) -> KeptFiles {
+    let is_database =
+        claim.is_some_and(|claim| PersistentVolumeClaim(&claim.value(None)).is_database());
+    KeptFiles {
+        volume: volume.key().name.to_string(),
+        claim: volume.attribute(attribute::CLAIM).to_owned(),
+        spec: KeptSpec {
+            is_database,
+            ..KeptSpec::of(PersistentVolume(&volume.value(None)))
+        },
+        ..KeptFiles::default()
+    }
+}
+
+/// Returns a test for the files that an unfinished restore reads or has replaced. The restore
+/// itself may be what fills the disk, and they may be all that is left if it fails.
+pub fn is_needed_by_restore(view: &View) -> impl Fn(&KeptFiles) -> bool + use<> {
+    let mut sources = BTreeSet::new();
+    let mut targets = BTreeSet::new();
+    for object in view.list(&PERSISTENT_VOLUMES, None) {
+        let value = view.decode::<Value>(object).unwrap_or_default();
+        let volume = PersistentVolume(&value);
+        sources.extend(volume.pending_move().map(|request| request.id));
+        if volume.unavailable_reason().is_some() {
+            targets.insert(object.key().name.to_string());
+        }
+    }
+    move |files| sources.contains(&files.id) || targets.contains(&files.volume)
+}
+
+/// Kept files on this node's disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredFiles {
+    pub path: PathBuf,
+    pub files: KeptFiles,
+    /// Whether they can be restored. Otherwise a restore or an interrupted purge has left this.
+    pub is_complete: bool,
+    /// Whether their file system is below an eviction threshold.
+    pub is_disk_low: bool,
+}
+
+/// A request to the driver. Only `List` returns anything.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RetentionCall {
+    List,
+    /// Waits until the member's view has every acknowledged write.
+    CatchUp,
+    /// Durably removes the kept files at this path.
+    Purge(PathBuf),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Leftover,
+    DiskLow,
+    TooMany,
+    Expired,
+}
+
+#[derive(Debug)]
+struct Purge {
+    stored: StoredFiles,
+    cause: Cause,
+}
+
+/// The controller of one node's kept files. Its only key is [`Self::key`].
+#[derive(Debug)]
+pub struct VolumeRetention {
+    node: String,
+    /// When this process first found each of them expired.
+    expired: BTreeMap<PathBuf, Instant>,
+    /// Those that could not be purged in this round, and must not hold up the others.
+    failed: BTreeSet<PathBuf>,
+}
+
+type Next = Step<VolumeRetention>;
+
+impl MemberController for VolumeRetention {
+    const NAME: &'static str = "volume-retention";
+    type Call = RetentionCall;
+    type CallResult = Result<Vec<StoredFiles>, DriverError>;
+
+    fn watches() -> Vec<Watch> {
+        vec![Watch::of(SETTINGS, |_, _| vec![Self::key()])]
+    }
+
+    fn reconcile(&mut self, _: Context<'_>, _: &ObjectKey) -> Next {
+        Next::call(RetentionCall::List, |this, context, listed| match listed {
+            Ok(stored) => this.advance(context, stored),
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the kept files of claims");
+                Step::end(Requeue::Retry)
+            }
+        })
+    }
+}
+
+impl VolumeRetention {
+    pub fn new(node: String) -> Self {
+        Self {
+            node,
+            expired: BTreeMap::new(),
+            failed: BTreeSet::new(),
+        }
+    }
+
+    /// The key that the driver wants at its start, after it has kept files, and while a disk is low.
+    pub fn key() -> ObjectKey {
+        ClusterSettings::key()
+    }
+
+    fn advance(&mut self, context: Context<'_>, stored: Vec<StoredFiles>) -> Next {
+        if stored.is_empty() {
+            return Step::end(Requeue::OnChange);
+        }
+        match self.choose(context, &stored) {
+            // An outdated view may have a shorter retention than the owner has set.
+            Some(purge) if purge.cause == Cause::Expired => {
+                Next::call(RetentionCall::CatchUp, move |this, context, caught_up| {
+                    let purge = caught_up.ok().and_then(|_| this.choose(context, &stored));
+                    this.purge(purge)
+                })
+            }
+            purge => self.purge(purge),
+        }
+    }
+
+    fn choose(&mut self, context: Context<'_>, stored: &[StoredFiles]) -> Option<Purge> {
+        let now = context.now;
+        let retention = context.view.settings().volume_retention();
+        let earlier = std::mem::take(&mut self.expired);
+        for one in stored {
+            if now.wall.saturating_since(one.files.time()) >= retention {
+                let since = earlier.get(&one.path).copied().unwrap_or(now.mono);
+                self.expired.insert(one.path.clone(), since);
+            }
+        }
+        let grace = EXPIRY_GRACE.min(retention);
+        let crowded = crowded_namespace(stored);
+        let applies = |cause, one: &StoredFiles| match cause {
+            Cause::Leftover => !one.is_complete,
+            Cause::DiskLow => one.is_disk_low,
+            Cause::TooMany => crowded == Some(namespace_of(one)),
+            Cause::Expired => self
+                .expired
+                .get(&one.path)
+                .is_some_and(|since| now.mono >= *since + grace),
+        };
+        let is_needed = is_needed_by_restore(context.view);
+        let causes = [
+            Cause::Leftover,
+            Cause::DiskLow,
+            Cause::TooMany,
+            Cause::Expired,
+        ];
+        causes.into_iter().find_map(|cause| {
+            let oldest = stored
+                .iter()
+                .filter(|one| applies(cause, one))
+                .filter(|one| !is_needed(&one.files) && !self.failed.contains(&one.path))
+                .min_by_key(|one| one.files.time())?;
+            Some(Purge {
+                stored: oldest.clone(),
+                cause,
+            })
+        })
+    }
+
+    fn purge(&mut self, purge: Option<Purge>) -> Next {
+        let Some(purge) = purge else {
+            self.failed.clear();
+            return Step::end(Requeue::After(POLL));
+        };
+        let call = RetentionCall::Purge(purge.stored.path.clone());
+        Next::call(call, move |this, context, purged| {
+            let again = || Step::end(Requeue::After(Duration::ZERO));
+            if let Err(error) = purged {
+                tracing::warn!(path = %purge.stored.path.display(), %error, "cannot purge kept files");
+                this.failed.insert(purge.stored.path);
+                return again();
+            }
+            match this.report(&purge, context.now) {
+                Some(event) => Step::request(event, move |_, _, _| again()),
+                None => again(),
+            }
+        })
+    }
+
+    /// Logs a purge that came before its time, and returns its Event.
+    fn report(&self, purge: &Purge, now: Now) -> Option<Request> {
+        let cause = match purge.cause {
+            Cause::Leftover | Cause::Expired => return None,
+            Cause::DiskLow => "the disk is almost full".to_owned(),
+            Cause::TooMany => format!("a node keeps at most {KEPT_MAX} volumes"),
+        };
+        let files = &purge.stored.files;
+        let message = format!(
+            "Purged the kept files {} of {}, because {cause}",
+            files.id,
+            files.title()
+        );
+        tracing::warn!("{message}");
+        let node = ObjectKey::new(NODES, "", &self.node);
+        let uid = Uid::from(self.node.as_str());
+        let record = EventRecord::new(
+            &node,
+            Some(&uid),
+            EventType::Warning,
+            "KeptFilesPurged",
+            message,
+        );
+        // Each purge happens once and must be named, so there is nothing to count or combine.
+        let mut rng = Rng::seeded(now.mono.as_nanos());
+        let write =
+            EventRecorder::default().record(Self::NAME, Some(&self.node), &record, now, &mut rng);
+        let EventWrite::Create { namespace, object } = write? else {
+            return None;
+        };
+        let path = format!("/api/v1/namespaces/{namespace}/events");
+        Some(Request::new(Method::Post, path, UserInfo::node(&self.node)).json(object))
+    }
+}
+
+fn namespace_of(stored: &StoredFiles) -> &str {
+    stored.files.claim.split('/').next().unwrap_or_default()
+}
+
+/// If the node keeps too many volumes, returns the namespace with the most, so that it cannot push
+/// out those of the others.
+fn crowded_namespace(stored: &[StoredFiles]) -> Option<&str> {
+    if stored.len() <= KEPT_MAX {
+        return None;
+    }
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for one in stored {
+        *counts.entry(namespace_of(one)).or_default() += 1;
+    }
+    counts
+        .keys()
+        .copied()
+        .max_by_key(|namespace| counts[namespace])
+}

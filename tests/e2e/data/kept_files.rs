@@ -1,0 +1,300 @@
+//! Undoing the deletion or the restore of a claim.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::path::PathBuf;
+
+use serde_json::json;
+
+use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, machines};
+use crate::membership::workers::worker;
+use crate::tests;
+
+tests! {
+    a_deleted_database_comes_back_with_the_rows_that_one_copy_has_missed: [Members(3)],
+    a_database_that_is_deleted_in_use_outlasts_its_pods_and_can_be_kept: [],
+    a_mounted_claim_whose_deletion_is_canceled_serves_the_next_pod: [WasmTargets],
+    the_backup_of_a_database_that_is_being_deleted_restores_its_rows: [],
+    a_workers_deleted_claim_comes_back_and_that_can_be_undone: [Members(2)],
+    kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off: [],
+    directories_and_archives_are_restored_with_their_owners_and_modes: [Root],
+}
+
+const DATABASE: &str = "sqlite.default.deployment.app.default";
+
+fn one() -> Cluster {
+    Cluster::with(&Options {
+        arguments: &["--name", "a"],
+        ..Options::default()
+    })
+}
+
+fn run(cluster: &Cluster, line: &str) -> CommandOutput {
+    cluster.coracle(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn create_claim(cluster: &Cluster, name: &str, class: &str, node: &str) {
+    cluster.until_ready(&format!("node/{node}"));
+    let claim = json!({
+        "metadata": {"annotations": {"volume.kubernetes.io/selected-node": node}},
+        "spec": {"storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}},
+    });
+    cluster.create(&format!("pvc/{name}"), claim);
+    let path = format!("/api/v1/namespaces/default/persistentvolumeclaims/{name}");
+    cluster.wait("the claim is bound", &path, |it| {
+        it["status"]["phase"] == "Bound"
+    });
+}
+
+/// Creates a claim, and returns its directory.
+pub(crate) fn local_claim(cluster: &Cluster, name: &str, node: &str) -> PathBuf {
+    create_claim(cluster, name, "local", node);
+    directory(cluster, name)
+}
+
+fn directory(cluster: &Cluster, claim: &str) -> PathBuf {
+    let volume = cluster.field(&format!("pvc/{claim}"), "/spec/volumeName");
+    eventually("the volume has a directory", || {
+        let volume = cluster.get(&format!("/api/v1/persistentvolumes/{volume}"));
+        let path = volume["metadata"]["annotations"]["coracle.dev/directory"].as_str();
+        path.map(PathBuf::from).ok_or("it has none")
+    })
+}
+
+/// Waits until `count` rows of kept files contain `text`, and returns their IDs.
+#[track_caller]
+pub(crate) fn until_kept(cluster: &Cluster, text: &str, count: usize) -> Vec<String> {
+    eventually(&format!("{count} kept files match {text:?}"), || {
+        let list = run(cluster, "volume list").ok();
+        let rows = list.lines().skip_while(|line| !line.starts_with("KEPT"));
+        let ids = rows
+            .filter(|row| row.contains(text))
+            .filter_map(|row| row.split(' ').next());
+        let ids: Vec<String> = ids.map(str::to_owned).collect();
+        (ids.len() == count).then_some(ids).ok_or(list)
+    })
+}
+
+/// Creates the Deployment `app`, whose database has one row. A pending pod may open it too.
+fn create_app(cluster: &Cluster) {
+    let container = json!({"name": "main", "image": "coracle.dev/examples/web:v1"});
+    let pod = json!({"nodeSelector": {"no": "node"}, "containers": [container]});
+    let labels = json!({"app": "app"});
+    let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+    cluster.create("deployment/app", json!({"spec": spec}));
+    cluster
+        .coracle(&[
+            "sql",
+            "deployment/app",
+            "CREATE TABLE t AS SELECT 'tea' AS a",
+        ])
+        .ok();
+}
+
+#[track_caller]
+fn until_prints(cluster: &Cluster, arguments: &[&str], text: &str) {
+    eventually(&format!("{arguments:?} prints {text:?}"), || {
+        let ran = cluster.coracle(arguments);
+        (ran.code == Some(0) && ran.stdout.contains(text))
+            .then_some(())
+            .ok_or(ran)
+    });
+}
+
+#[track_caller]
+fn until_row(cluster: &Cluster, claim: &str, row: &str) {
+    until_prints(
+        cluster,
+        &["sql", &format!("pvc/{claim}"), "SELECT a FROM t"],
+        row,
+    );
+}
+
+fn delete_in_use(cluster: &Cluster) {
+    cluster
+        .request("DELETE", &format!("pvc/{DATABASE}"), &json!({}))
+        .ok();
+    cluster.wait("the deletion waits", "/api/v1/events", |events| {
+        events.to_string().contains("DatabaseInUse")
+    });
+}
+
+fn a_database_that_is_deleted_in_use_outlasts_its_pods_and_can_be_kept() {
+    let a = one();
+    create_app(&a);
+    delete_in_use(&a);
+    a.scale("deployment/app", 0);
+    until_prints(&a, &["status"], "is waiting for deployment/app");
+    until_row(&a, DATABASE, "tea");
+    let restore = || run(&a, &format!("volume restore {DATABASE}"));
+    assert!(restore().fails().contains("coracle volume cancel"));
+
+    run(&a, &format!("volume cancel {DATABASE}")).ok();
+    assert!(!run(&a, "status").ok().contains("deletion"));
+    until_row(&a, DATABASE, "tea");
+
+    // Without pods, the workload does not hold up a deletion.
+    a.delete(&format!("pvc/{DATABASE}"));
+    until_kept(&a, DATABASE, 1);
+    restore().ok();
+    until_row(&a, DATABASE, "tea");
+}
+
+fn a_mounted_claim_whose_deletion_is_canceled_serves_the_next_pod() {
+    let a = one();
+    let notes = Notes::start(&a, "notes", "a");
+    notes.add(&a, "monday");
+    for what in ["pvc", "pv"] {
+        a.request("DELETE", what, &json!({})).ok();
+    }
+    until_prints(&a, &["status"], "The deletion of claim notes");
+    run(&a, "volume cancel notes").ok();
+    assert!(!a.read("pv").text.contains("deletionTimestamp"));
+    a.delete("pod/notes-0");
+    notes.until_served(&a, &["monday"]);
+}
+
+fn the_backup_of_a_database_that_is_being_deleted_restores_its_rows() {
+    let a = one();
+    create_app(&a);
+    delete_in_use(&a);
+    run(&a, "snapshot save a.backup").ok();
+
+    let mut new = Cluster::not_started();
+    let data_dir = format!("--data-dir={}", new.data_dir().display());
+    a.coracle(&["snapshot", "restore", "a.backup", &data_dir])
+        .ok();
+    new.start(&["--name", "new", "--listen", &format!("{}:0", new.ip())]);
+    until_row(&new, DATABASE, "tea");
+    assert!(!run(&new, "status").ok().contains("deletion"));
+
+    run(
+        &a,
+        &format!("volume restore {DATABASE} --from a.backup --as monday"),
+    )
+    .ok();
+    until_row(&a, "monday", "tea");
+
+    a.scale("deployment/app", 0);
+    until_prints(&a, &["status"], "is waiting for deployment/app");
+    a.delete("deployment/app");
+    a.until_gone(&format!("pvc/{DATABASE}"));
+}
+
+fn a_deleted_database_comes_back_with_the_rows_that_one_copy_has_missed() {
+    let [c, _b, mut a] = machines::three([&["--name", "c"], &["--name", "b"], &["--name", "a"]]);
+    c.until_ready("node");
+    create_app(&c);
+    until_prints(&c, &["why", &format!("pvc/{DATABASE}")], "3 of 3");
+    assert!(a.signal("INT").success(), "{}", a.output());
+    until_prints(
+        &c,
+        &["sql", "deployment/app", "UPDATE t SET a = 'rice'"],
+        "",
+    );
+    c.delete("deployment/app");
+    c.delete(&format!("pvc/{DATABASE}"));
+    until_kept(&c, "b, c", 1);
+    assert!(c.names("pv").is_empty());
+
+    a.start(&[]);
+    until_kept(&c, "a, b, c", 1);
+    run(&c, &format!("volume restore {DATABASE}")).ok();
+    until_row(&c, DATABASE, "rice");
+}
+
+fn a_workers_deleted_claim_comes_back_and_that_can_be_undone() {
+    let a = one();
+    let _b = worker(&a, "b");
+    let note = || fs::read_to_string(directory(&a, "data").join("note")).ok();
+    fs::write(local_claim(&a, "data", "b").join("note"), "monday").unwrap();
+    a.delete("pvc/data");
+    let deleted = until_kept(&a, "deleted", 1).remove(0);
+    let new = local_claim(&a, "data", "b");
+    assert_eq!(note(), None);
+    fs::write(new.join("note"), "tuesday").unwrap();
+
+    assert!(run(&a, "volume restore data").fails().contains(&deleted));
+    run(&a, &format!("volume restore other --kept {deleted}")).fails();
+    run(&a, &format!("volume restore data --kept {deleted}")).ok();
+    assert_eq!(note().unwrap(), "monday");
+    let replaced = until_kept(&a, "replaced", 1).remove(0);
+    run(&a, &format!("volume restore data --kept {replaced}")).ok();
+    assert_eq!(note().unwrap(), "tuesday");
+    run(&a, "volume purge --all --yes").ok();
+    until_kept(&a, "default/data", 0);
+}
+
+fn kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off() {
+    let mut a = one();
+    for count in 1..=2 {
+        fs::write(local_claim(&a, "data", "a").join("note"), "secret").unwrap();
+        a.delete("pvc/data");
+        until_kept(&a, "deleted", count);
+    }
+    a.kill();
+    a.start(&[]);
+    let ids = until_kept(&a, "deleted", 2);
+    assert!(run(&a, "volume restore data").fails().contains("--kept ID"));
+    assert!(run(&a, "volume purge --all").fails().contains("--yes"));
+    run(&a, &format!("volume purge {} --yes", ids[0])).ok();
+    assert_eq!(until_kept(&a, "deleted", 1), ids[1..]);
+
+    run(&a, "settings --volume-retention 0s").ok();
+    create_app(&a);
+    a.delete("deployment/app");
+    a.delete(&format!("pvc/{DATABASE}"));
+    for parent in ["volumes", "replicated"] {
+        eventually("nothing is left", || {
+            fs::read_dir(a.data_dir().join(parent))
+                .unwrap()
+                .next()
+                .map_or(Ok(()), Err)
+        });
+    }
+}
+
+fn directories_and_archives_are_restored_with_their_owners_and_modes() {
+    let a = one();
+    for directory in ["files", "empty"] {
+        fs::create_dir(a.path(directory)).unwrap();
+    }
+    a.write("files/note", "monday");
+    chown(a.path("files/note"), Some(999), Some(998)).unwrap();
+    fs::set_permissions(a.path("files/note"), fs::Permissions::from_mode(0o640)).unwrap();
+    let fill = || run(&a, "volume restore data --from files");
+    assert!(fill().fails().contains("create the claim first"));
+    create_claim(&a, "data", "replicated", "a");
+    fill().ok();
+
+    run(&a, "volume restore data --from empty").ok();
+    let id = until_kept(&a, "replaced", 1).remove(0);
+    let volume = a.field("pvc/data", "/spec/volumeName");
+    let archive = a
+        .data_dir()
+        .join(format!("volumes/{volume}.replaced-{id}.tar"));
+    fs::copy(&archive, a.path("replaced.tar")).unwrap();
+    run(&a, &format!("volume restore data --kept {id}")).ok();
+    a.delete("pvc/data");
+    until_kept(&a, "deleted", 1);
+    let data_dir = format!("--data-dir={}", a.data_dir().display());
+    a.coracle(&["volume", "export", "data", &data_dir, "-o", "exported.tar"])
+        .ok();
+
+    for source in ["files", "replaced.tar", "exported.tar"] {
+        let note = local_claim(&a, source, "a").join("note");
+        run(&a, &format!("volume restore {source} --from {source}")).ok();
+        assert_eq!(fs::read_to_string(&note).unwrap(), "monday");
+        let found = fs::metadata(note).unwrap();
+        assert_eq!(
+            [found.uid(), found.gid(), found.mode() & 0o777],
+            [999, 998, 0o640]
+        );
+    }
+    fs::write(a.path("cut.tar"), &fs::read(archive).unwrap()[..1536]).unwrap();
+    assert!(
+        run(&a, "volume restore files --from cut.tar")
+            .fails()
+            .contains("no complete archive")
+    );
+}
