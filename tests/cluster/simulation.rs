@@ -125,6 +125,21 @@ fn an_injected_crash_is_no_finding() {
 }
 
 #[test]
+fn a_server_may_exit_with_0_if_its_node_stops_it() {
+    let probe = "livenessProbe: {tcpSocket: {port: 9}, initialDelaySeconds: 15, periodSeconds: 1}";
+    let manifest = DATABASE.replace("image: db", &format!("image: db, {probe}"));
+    // Only the run with this fault lasts long enough for the probe to fail.
+    let plan = "partition db from all others at 0s for 12s"
+        .parse()
+        .unwrap();
+    let simulation = Simulation::new(cluster(), manifest).duration(Duration::from_secs(1));
+    let summary = simulation.seed(1).plan(plan).run().unwrap();
+    let timeline = summary.last_run(Detail::Everything);
+    let (_, later) = timeline.split_once("> exited with 0").expect(&timeline);
+    assert!(later.contains("> started"), "{timeline}");
+}
+
+#[test]
 fn a_job_fails_at_its_first_exit_and_a_container_crashes_by_itself() {
     let found = finding(with_job("fails"));
     assert_eq!(found.seed(), 0);
@@ -143,8 +158,33 @@ fn a_job_fails_at_its_first_exit_and_a_container_crashes_by_itself() {
 
 #[test]
 fn a_handler_that_traps_fails_a_seed_although_its_container_keeps_running() {
+    check_handler_fails(crate::why::TRAPPING, "wasm trap");
+}
+
+#[test]
+fn a_handler_that_exits_with_0_fails_a_seed_too() {
+    const EXITING: &[u8] = br#"(component
+        (import "wasi:http/types@0.2.0" (instance $types
+            (export "incoming-request" (type (sub resource)))
+            (export "response-outparam" (type (sub resource)))))
+        (import "wasi:cli/exit@0.2.0" (instance $cli (export "exit" (func (param "status" (result))))))
+        (alias export $types "incoming-request" (type $request))
+        (alias export $types "response-outparam" (type $response))
+        (core func $exit (canon lower (func $cli "exit")))
+        (core module $module
+            (import "" "exit" (func $exit (param i32)))
+            (func (export "handle") (param i32 i32) (call $exit (i32.const 0))))
+        (core instance $instance (instantiate $module (with "" (instance (export "exit" (func $exit))))))
+        (func $handle (param "request" (own $request)) (param "response-out" (own $response))
+            (canon lift (core func $instance "handle")))
+        (instance $handler (export "handle" (func $handle)))
+        (export "wasi:http/incoming-handler@0.2.0" (instance $handler)))"#;
+    check_handler_fails(EXITING, "Exited");
+}
+
+fn check_handler_fails(program: &'static [u8], cause: &str) {
     let simulation = || {
-        let cluster = cluster().image("trapping", crate::why::TRAPPING);
+        let cluster = cluster().image("trapping", program);
         let manifest = DATABASE.replace("image: db", "image: trapping");
         let simulation = Simulation::new(cluster, manifest).seed(0);
         simulation.check_after("one request", async |cluster| {
@@ -155,8 +195,8 @@ fn a_handler_that_traps_fails_a_seed_although_its_container_keeps_running() {
         })
     };
     let problem = finding(simulation()).problem();
-    let start = "a handler in the container main of db trapped: \"wasm trap";
-    assert!(problem.starts_with(start), "{problem}");
+    let start = format!("a handler in the container main of db trapped: \"{cause}");
+    assert!(problem.starts_with(&start), "{problem}");
     simulation().allow_crashes().run().unwrap();
 }
 

@@ -53,7 +53,7 @@ pub(crate) async fn deploy(cluster: &Cluster, name: &str, mut template: Value) {
 }
 
 /// Returns the guest's own response, or `None` if the request did not reach it.
-async fn try_sql(cluster: &Cluster, target: &str, statements: &str) -> Option<String> {
+pub(crate) async fn try_sql(cluster: &Cluster, target: &str, statements: &str) -> Option<String> {
     let request = http::Request::post(format!("http://{target}")).body(statements.to_owned());
     let response = cluster.http_client().fetch(request.unwrap()).await.ok()?;
     let text = String::from_utf8_lossy(response.body()).trim().to_owned();

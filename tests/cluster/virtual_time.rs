@@ -470,4 +470,6 @@ mod network;
 mod network_faults;
 mod plans;
 mod replay;
+mod stores;
 mod webhooks;
+mod workloads;

@@ -36,7 +36,7 @@ use coracle_network::traffic::Traffic;
 use coracle_node_driver::images::Images;
 use coracle_node_driver::key_values::KeyValues;
 use coracle_node_driver::logs::LogStore;
-use coracle_node_driver::node::{NodeLoop, NodeMessage, Nodes};
+use coracle_node_driver::node::{NodeLoop, NodeMessage, Nodes, StoreFaults};
 use coracle_os::task::InlineGuard;
 use coracle_os::watch;
 use coracle_peers::credentials::{Credentials, member_key};
@@ -106,6 +106,8 @@ pub struct Process {
     pub(crate) tracer: Option<Arc<dyn coracle_telemetry::Tracer>>,
     /// The faults in the traffic of pods, which exist only under virtual time.
     pub(crate) network_faults: Option<Arc<NetworkFaults>>,
+    /// `None` unless time is virtual.
+    pub(crate) store_faults: Option<Arc<StoreFaults>>,
     /// The state that members of an in-memory cluster keep while they are stopped.
     pub(crate) disks: Mutex<BTreeMap<MemberId, Arc<MemoryDisk>>>,
     /// The disks of the real nodes under virtual time.

@@ -21,6 +21,7 @@ use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::faults::NetworkFaults;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
+use coracle_node_driver::node::StoreFaults;
 use coracle_os::task::InlineGuard;
 use coracle_raft::MemberId;
 use coracle_runtime::activity::ActivityFeed;
@@ -163,6 +164,8 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
         // The network has a generator of its own, so that it changes none of the members' numbers.
         let network_faults =
             is_virtual.then(|| NetworkFaults::new(Rng::seeded(!seed).fork(), activity.clone()));
+        let store_faults =
+            is_virtual.then(|| StoreFaults::new(Rng::seeded(!seed), activity.clone()));
         let (orders, taken) = mpsc::channel(ORDERS_MAX);
         let process = Arc::new(Process {
             #[cfg(all(feature = "daemon", target_os = "linux"))]
@@ -182,6 +185,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             traffic: Arc::default(),
             tracer,
             network_faults: network_faults.map(Arc::new),
+            store_faults: store_faults.map(Arc::new),
             open_ports: Arc::default(),
             disks: Mutex::default(),
             virtual_disks,

@@ -173,10 +173,7 @@ async fn answer(
     find: Find<'_>,
     call: &KeyValueCall,
 ) -> Result<KeyValueResponse, KeyValueError> {
-    if matches!(
-        call,
-        KeyValueCall::Open | KeyValueCall::Get(_) | KeyValueCall::Keys { .. }
-    ) {
+    if !call.is_write() {
         return read(store, find, call).await;
     }
     let account = store.account(&bucket_of(store, find).await?);

@@ -40,6 +40,7 @@ mod host;
 mod machine_faults;
 #[cfg(feature = "docker")]
 mod runtimes;
+mod store_faults;
 mod views;
 
 pub use checkpoint::CheckpointStore;
@@ -51,6 +52,7 @@ pub use runtimes::Part;
 pub use runtimes::Runtimes;
 #[cfg(feature = "docker")]
 pub use runtimes::SharedState;
+pub use store_faults::StoreFaults;
 
 /// How long a shutdown waits for pods beyond their grace period, in case a runtime hangs.
 const KILL_WAIT: Duration = Duration::from_secs(5);
@@ -463,10 +465,16 @@ impl Effects {
     /// image of that name.
     fn command(&self, node: Arc<str>, command: RuntimeCommand) {
         let runtime = Arc::clone(&self.real[&node].runtime);
-        if let RuntimeCommand::CreateSandbox(sandbox) = &command
-            && let Some(recorder) = self.logs.recorder()
-        {
-            recorder.add_pod(sandbox, &node);
+        if let Some(recorder) = self.logs.recorder() {
+            match &command {
+                RuntimeCommand::CreateSandbox(sandbox) => {
+                    recorder.add_pod(sandbox, &node, &self.api.replica().view());
+                }
+                RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) => {
+                    recorder.expect_exit(id);
+                }
+                _ => {}
+            }
         }
         let RuntimeCommand::PullImage {
             pull, owner, image, ..

@@ -1,13 +1,15 @@
 //! One timeline of what all containers of a process's nodes have written, and when they started and
 //! exited. Unlike their logs, it outlives their pods.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::Uid;
+use coracle_api::{Object, Uid};
 use coracle_runtime::activity::{Activity, ActivityFeed, Traced};
 use coracle_runtime::{ContainerId, FaultTarget, Sandbox};
+use coracle_store::View;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
@@ -58,8 +60,8 @@ pub enum TraceKind {
     Output(String),
     /// The container started or restarted.
     Started,
-    /// A guest trapped in a request or a call, with this message, and the container keeps running.
-    /// After the first such trap, further ones are recorded at a limited rate.
+    /// A guest trapped or exited in a request or a call, with this message, and the container keeps
+    /// running. After the first such trap, further ones are recorded at a limited rate.
     Trapped(String),
     /// The container exited. There is no such entry if its whole node crashed.
     Exited {
@@ -148,6 +150,19 @@ struct TracedPod {
     name: String,
     /// The running instance of each container.
     running: BTreeMap<String, u32>,
+    /// The containers that the node has asked to stop.
+    stopping: BTreeSet<String>,
+    /// The containers that have exited with 0 unasked, each with the number of that entry.
+    completed: BTreeMap<String, u64>,
+}
+
+/// Returns a pod, its owner, and that one's owner, such as a ReplicaSet's Deployment.
+pub fn lineage(view: &View, pod: &Arc<Object>) -> Vec<Arc<Object>> {
+    let owner_of =
+        |object: &Arc<Object>| view.by_uid(&object.metadata().controller()?.uid).cloned();
+    std::iter::successors(Some(Arc::clone(pod)), owner_of)
+        .take(3)
+        .collect()
 }
 
 impl Recorder {
@@ -160,21 +175,36 @@ impl Recorder {
     }
 
     /// Records the containers of this pod from now on.
-    pub(crate) fn add_pod(&self, sandbox: &Sandbox, node: &str) {
+    pub(crate) fn add_pod(&self, sandbox: &Sandbox, node: &str, view: &View) {
+        let object = view.by_uid(&sandbox.pod);
         self.activity.report(|| Activity::Placed {
             pod: FaultTarget::pod_in(&sandbox.namespace, &sandbox.name),
             node: node.to_owned(),
+            lineage: object.map(|pod| lineage(view, pod)).unwrap_or_default(),
         });
         let new = || TracedPod {
             namespace: sandbox.namespace.clone(),
             name: sandbox.name.clone(),
             running: BTreeMap::new(),
+            stopping: BTreeSet::new(),
+            completed: BTreeMap::new(),
         };
         let mut recording = self.recording.lock();
-        recording
+        let pod = recording
             .pods
             .entry(sandbox.pod.clone())
             .or_insert_with(new);
+        // In a new sandbox, init containers run again.
+        pod.completed.clear();
+    }
+
+    /// Notes that the node stops a container, which may then exit with 0.
+    pub(crate) fn expect_exit(&self, id: &ContainerId) {
+        if let Some(pod) = self.recording.lock().pods.get_mut(&id.pod)
+            && pod.running.get(&id.container) == Some(&id.instance)
+        {
+            pod.stopping.insert(id.container.clone());
+        }
     }
 
     pub(crate) fn remove_pod(&self, pod: &Uid) {
@@ -189,20 +219,28 @@ impl Recorder {
 
     pub(crate) fn record(&self, id: &ContainerId, kind: TraceKind) {
         let mut recording = self.recording.lock();
+        let number = recording.dropped + recording.entries.len() as u64;
         let Some(pod) = recording.pods.get_mut(&id.pod) else {
             return;
         };
         match kind {
             TraceKind::Started => {
                 pod.running.insert(id.container.clone(), id.instance);
+                pod.stopping.remove(&id.container);
+                if let Some(entry) = pod.completed.remove(&id.container) {
+                    self.activity.report(|| Activity::Quit { entry });
+                }
             }
             // A runtime also reports an exit when it is asked to stop a container that is not
             // running.
             TraceKind::Exited { .. } if pod.running.get(&id.container) != Some(&id.instance) => {
                 return;
             }
-            TraceKind::Exited { .. } => {
+            TraceKind::Exited { code, .. } => {
                 pod.running.remove(&id.container);
+                if code == 0 && !pod.stopping.contains(&id.container) {
+                    pod.completed.insert(id.container.clone(), number);
+                }
             }
             TraceKind::Output(_) | TraceKind::Trapped(_) => {}
         }

@@ -296,9 +296,11 @@ impl Container {
         // Use tokio's clock, which follows the cluster's virtual time if it has any.
         let now = tokio::time::Instant::now().into_std();
         let is_due = self.account.count_trap(now);
-        let is_trap = error
-            .downcast_ref::<Trap>()
-            .is_some_and(|trap| *trap != Trap::Interrupt);
+        // An exit aborts the instance just as a trap does, whatever its code.
+        let is_trap = !exit::is_unexplained(error)
+            || error
+                .downcast_ref::<Trap>()
+                .is_some_and(|trap| *trap != Trap::Interrupt);
         // A recent timeout must not hide a bug from a simulation.
         let is_first = is_trap && !self.account.has_own_trap.swap(true, Ordering::Relaxed);
         if is_due || is_first {

@@ -1,11 +1,13 @@
-//! What pods do under virtual time, as it happens: their messages, their disk calls, and what a
-//! crash takes from them. A simulation aims its faults at these, and shows them in its reports.
+//! What pods do under virtual time, as it happens: their messages, their calls to disks and stores,
+//! and what a crash takes from them. A simulation aims its faults at these, and reports them.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::FaultTarget;
+use coracle_api::Object;
+
+use crate::{FaultTarget, StoreMishap};
 
 /// The maximum number of bytes that are kept of a message.
 const HEAD_BYTES_MAX: usize = 48;
@@ -16,17 +18,36 @@ pub enum Activity {
     Placed {
         pod: FaultTarget,
         node: String,
+        /// The Pod, its owner, and that one's owner, as far as they exist.
+        lineage: Vec<Arc<Object>>,
     },
     /// The cluster's trace has got one more entry.
     Traced {
         pod: FaultTarget,
         entry: Traced,
     },
+    /// A container restarts after it has exited with 0 unasked, so it was meant to keep running.
+    Quit {
+        /// The number of entries that the trace had got before that exit.
+        entry: u64,
+    },
     /// A guest has begun to wait for a sync of a volume.
     Syncing {
         pod: FaultTarget,
+        is_replicated: bool,
     },
     Disk(DiskCall),
+    /// A guest has made an SQL or key-value call, which has not reached the store yet.
+    StoreCalled {
+        pod: FaultTarget,
+        is_commit: bool,
+    },
+    /// The outcome of such a call is decided, and the guest does not know it yet.
+    Store(StoreCall),
+    /// The guest no longer waits for such a call.
+    StoreReturned {
+        pod: FaultTarget,
+    },
     /// A crash or a failed sync has damaged a file.
     Loss {
         target: FaultTarget,
@@ -48,7 +69,33 @@ pub enum Traced {
     Exit { code: i32 },
 }
 
-/// A call that changes or syncs a volume.
+/// An SQL or key-value call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreCall {
+    pub pod: FaultTarget,
+    /// The store and the start of the request, such as `sql default: COMMIT`.
+    pub text: String,
+    /// Whether it is a `COMMIT`, or a write outside a transaction.
+    pub is_commit: bool,
+    pub mishap: Option<StoreMishap>,
+    /// The time that faults have added.
+    pub delay: Duration,
+    pub outcome: StoreOutcome,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StoreOutcome {
+    /// It has the start of the result, which may be empty.
+    Succeeded(String),
+    /// The store has answered with this error, for example because of a constraint.
+    Rejected(String),
+    /// The store could not serve the call, and the guest gets this error.
+    Failed(String),
+    /// The guest has stopped waiting. The call may have taken effect.
+    Canceled,
+}
+
+/// A call that changes or syncs a volume, or another one that has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskCall {
     pub pod: FaultTarget,
@@ -61,11 +108,20 @@ pub struct DiskCall {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskOperation {
     Create,
-    Write { offset: u64, bytes: usize },
-    Truncate { length: u64 },
-    Rename { to: String },
+    Write {
+        offset: u64,
+        bytes: usize,
+    },
+    Truncate {
+        length: u64,
+    },
+    Rename {
+        to: String,
+    },
     Remove,
     Sync,
+    /// Any other call, such as an `open` or a read. It is reported only if it fails.
+    Access,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

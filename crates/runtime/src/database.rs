@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use serde::{Deserialize, Serialize};
 
-use crate::Footprint;
+use crate::{Footprint, StoreMishap};
 
 /// A parameter of a statement, or a cell of a row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -117,4 +117,10 @@ pub trait DatabaseConnection: Debug + Send {
 
     /// Returns the counters as of the last statement.
     fn counters(&self) -> SqlCounters;
+
+    /// Returns whether a statement would commit a change now, as far as its first word tells.
+    fn would_commit(&self, sql: &str) -> bool;
+
+    /// Makes the next statement lose its session in this way. It then ends as after a failover.
+    fn inject(&mut self, mishap: StoreMishap);
 }

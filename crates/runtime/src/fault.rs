@@ -22,6 +22,12 @@ pub enum FaultTarget {
     Pod { namespace: String, name: String },
     /// The node with this name, and every pod on it.
     Node(String),
+    /// One pod of a workload such as `deployment/web` or `shop/cronjob/report`, which is picked
+    /// when the fault fires. Only the plan of a simulation may have this target.
+    Workload(String),
+    /// Every pod of such a workload, including those that start while the fault lasts. Only the
+    /// plan of a simulation may have this target.
+    AllPods(String),
 }
 
 /// The traffic that a network fault applies to.
@@ -36,7 +42,8 @@ pub struct Link {
     pub is_one_way: bool,
 }
 
-/// A fault in the network, a machine or a disk. Every random choice comes from the cluster's seed.
+/// A fault in the network, a machine, a disk or a store. Every random choice comes from the
+/// cluster's seed.
 ///
 /// A fault lasts until it is healed, unless its description says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -88,6 +95,34 @@ pub enum WorkloadFault {
     /// If the target crashes, it may lose all changes to names since the last sync of a directory,
     /// even if it has synced the files.
     LostNames(FaultTarget),
+    /// This percentage of the target's SQL and key-value calls, from 1 to 100, fails without
+    /// reaching the store. An open transaction is rolled back.
+    StoreErrors { target: FaultTarget, percent: u8 },
+    /// This percentage of the target's SQL and key-value calls, from 1 to 100, runs but loses its
+    /// reply. A commit then takes effect and reports an error.
+    LostReplies { target: FaultTarget, percent: u8 },
+    /// The target's SQL and key-value calls, and its syncs of replicated claims, take longer by a
+    /// random part of `jitter`.
+    StoreLatency {
+        target: FaultTarget,
+        jitter: Duration,
+    },
+}
+
+/// What a fault does to one SQL or key-value call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreMishap {
+    /// The call does not run, and the caller's node knows that.
+    Refusal,
+    /// The call does not run, but the caller's node cannot know that.
+    LostRequest,
+    /// The call runs, and its result is lost.
+    LostReply,
+}
+
+impl StoreMishap {
+    /// The reason in the guest's error. It is the same for all, so that it gives nothing away.
+    pub const REASON: &str = "an injected fault has interrupted the call";
 }
 
 /// The part of a cluster that carries out a fault.
@@ -96,6 +131,7 @@ pub enum FaultScope<'a> {
     Network(&'a Link),
     Machine(&'a FaultTarget),
     Disk(&'a FaultTarget),
+    Store(&'a FaultTarget),
 }
 
 impl<'a> FaultScope<'a> {
@@ -118,6 +154,17 @@ impl<'a> FaultScope<'a> {
             | WorkloadFault::ShortWrites { target, .. }
             | WorkloadFault::TornAppends(target)
             | WorkloadFault::LostNames(target) => Self::Disk(target),
+            WorkloadFault::StoreErrors { target, .. }
+            | WorkloadFault::LostReplies { target, .. }
+            | WorkloadFault::StoreLatency { target, .. } => Self::Store(target),
+        }
+    }
+
+    /// Returns the targets that the fault names.
+    pub fn targets(self) -> Vec<&'a FaultTarget> {
+        match self {
+            Self::Network(link) => std::iter::once(&link.from).chain(&link.to).collect(),
+            Self::Machine(target) | Self::Disk(target) | Self::Store(target) => vec![target],
         }
     }
 }

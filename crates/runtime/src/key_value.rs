@@ -41,6 +41,13 @@ pub enum KeyValueCall {
     },
 }
 
+impl KeyValueCall {
+    /// Returns whether the call may change its bucket.
+    pub fn is_write(&self) -> bool {
+        !matches!(self, Self::Open | Self::Get(_) | Self::Keys { .. })
+    }
+}
+
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyValueResponse {

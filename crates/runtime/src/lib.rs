@@ -40,7 +40,8 @@ pub use database::{
 };
 pub use error::RuntimeError;
 pub use fault::{
-    FaultId, FaultScope, FaultTarget, InvalidFault, Link, ParseFaultError, WorkloadFault,
+    FaultId, FaultScope, FaultTarget, InvalidFault, Link, ParseFaultError, StoreMishap,
+    WorkloadFault,
 };
 pub use http_usage::HttpUsage;
 pub use image::{DiskUsage, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
@@ -401,8 +402,8 @@ pub enum RuntimeEvent {
         /// The trap or other cause, for an Event. It never quotes the container's log, which
         /// requires a separate permission to read.
         message: String,
-        /// Whether the guest's own code has trapped, as opposed to a timeout or a failure around
-        /// it. A container's first trap is always reported.
+        /// Whether the guest's own code has trapped or exited, as opposed to a timeout or a failure
+        /// around it. A container's first trap is always reported.
         is_trap: bool,
     },
     /// A guest answers many of its HTTP requests with server errors. Runtimes rate-limit these

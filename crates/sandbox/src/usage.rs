@@ -18,7 +18,7 @@ pub use self::budget::Full;
 pub use self::file::{FileMeter, FileReader, Position};
 pub use self::ledger::Meter;
 pub(crate) use self::ledger::{BLOCK_BYTES, cost};
-pub(crate) use self::observer::{Addition, FileChange, Observer, Perform};
+pub(crate) use self::observer::{Accessed, Addition, FileChange, Observer, Perform};
 pub use self::pod::{ImageCopy, PodUsage};
 pub use self::sync::SyncScope;
 pub use self::walk::{Measured, WalkError, measure, measure_claims, measure_volumes};

@@ -6,6 +6,7 @@
 //! functions have no meter, so no fault applies to them.
 
 mod inodes;
+mod names;
 mod pod;
 mod tree;
 mod unsynced;
@@ -24,6 +25,7 @@ use coracle_runtime::{FaultId, FaultTarget, WorkloadFault};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
+use self::names::FileNames;
 use self::pod::Pod;
 pub use self::pod::{PodDisk, Running};
 use self::unsynced::Weaknesses;
@@ -58,6 +60,8 @@ struct State {
     /// The volumes that guests have mounted, by directory. An entry outlives its containers and its
     /// member, just as unsynced data outlives the process that wrote it.
     volumes: BTreeMap<PathBuf, Arc<Volume>>,
+    /// The file names of the replicated volumes that are mounted, by directory.
+    replicated: BTreeMap<PathBuf, Weak<FileNames>>,
 }
 
 impl Shared {
@@ -114,6 +118,7 @@ impl VirtualDisks {
             faults: BTreeMap::new(),
             pods: Vec::new(),
             volumes: BTreeMap::new(),
+            replicated: BTreeMap::new(),
         };
         Ok(Self(Arc::new(Shared {
             directory,
@@ -164,9 +169,7 @@ impl VirtualDisks {
             let is_affected = match target {
                 FaultTarget::Node(node) => volume.node == *node,
                 // No real failure could take data away from under a pod that keeps running.
-                FaultTarget::Pod { .. } => {
-                    crashed.iter().any(mounts) && !pods.iter().any(|pod| pod.is_using(&directory))
-                }
+                _ => crashed.iter().any(mounts) && !pods.iter().any(|pod| pod.is_using(&directory)),
             };
             if !is_affected {
                 continue;
@@ -180,7 +183,7 @@ impl VirtualDisks {
                     lost.map(|losses| self.0.report_losses(&users[0], losses))
                 }
                 (Medium::Memory, FaultTarget::Node(_)) => volume.clear(),
-                (Medium::Memory, FaultTarget::Pod { .. }) => Ok(()),
+                (Medium::Memory, _) => Ok(()),
             };
             result = result.and(outcome);
         }

@@ -100,7 +100,7 @@ impl NodeFiles {
     fn replicated_meter(&self, container: &str, skeleton: &Arc<Skeleton>) -> Meter {
         let meter = skeleton.meter().dated_by(self.attributes.clone());
         match &self.disk {
-            Some(disk) => disk.observe_replicated(container, meter),
+            Some(disk) => disk.observe_replicated(container, skeleton.root(), meter),
             None => meter,
         }
     }

@@ -4,15 +4,17 @@
 
 pub(crate) mod workload;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api::resources::{
-    DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
     STATEFUL_SETS,
 };
-use coracle_api::typed::{Container, Pod, Volume};
+use coracle_api::typed::{Container, Job, Pod, Volume};
 use coracle_api::{GroupResource, Object, ObjectKey, Uid, phrases};
 use coracle_manifest::condition::{self, Condition, Progress};
+use coracle_node_driver::trace::lineage;
 use coracle_runtime::{FaultTarget, canonical_image_name};
 use coracle_store::View;
 use serde_json::Value;
@@ -44,6 +46,20 @@ pub(crate) fn target_of(pod: &Object) -> FaultTarget {
     FaultTarget::pod_in(&*pod.key().namespace, &*pod.key().name)
 }
 
+/// Returns `None` unless the object is a workload.
+pub(crate) fn workload_target(key: &ObjectKey) -> Option<FaultTarget> {
+    let kind = key.resource.resource.trim_end_matches('s');
+    FaultTarget::workload(&key.namespace, kind, &key.name)
+}
+
+/// Returns the outermost workload among an object and its owners.
+fn group_of(lineage: &[Arc<Object>]) -> Option<FaultTarget> {
+    lineage
+        .iter()
+        .rev()
+        .find_map(|object| workload_target(object.key()))
+}
+
 /// Parses an object through the view's cache, because a run looks again after every write.
 pub(crate) fn value_of(view: &View, object: &Arc<Object>) -> Arc<Value> {
     view.decode(object).unwrap_or_default()
@@ -59,9 +75,11 @@ pub(crate) fn unready(view: &View) -> Option<ObjectKey> {
         Condition::RolledOut.progress(view, workload.key(), &value_of(view, workload))
             != Progress::Met
     };
+    // A Job replaces a failed pod only after a backoff.
+    let has_failed = |pod: &Arc<Object>| Pod(&value_of(view, pod)).status().phase() == "Failed";
     let awaits_pod = |job: &Arc<Object>| {
         let uid = job.metadata().uid.as_ref();
-        uid.is_some_and(|uid| view.owned_by(uid).next().is_none())
+        uid.is_some_and(|uid| view.owned_by(uid).all(has_failed))
             && condition::of_applied(&JOBS, &value_of(view, job)) == Progress::Pending
     };
     let find = |resource: &GroupResource, is_unready: &dyn Fn(&Arc<Object>) -> bool| {
@@ -114,7 +132,7 @@ pub(crate) fn unhealthy_container(view: &View) -> Option<Problem> {
 /// The running pods and the nodes at time zero.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Topology {
-    /// The application's pods.
+    /// The application's pods, and one for each workload that is expected to start some later.
     pub(crate) pods: Vec<PlacedPod>,
     /// The pods of the Jobs that are checks.
     pub(crate) checks: Vec<PlacedPod>,
@@ -122,12 +140,21 @@ pub(crate) struct Topology {
     pub(crate) has_later_checks: bool,
     nodes: Vec<FaultTarget>,
     pub(crate) workloads: Vec<Workload>,
+    /// The application's workloads of all kinds, and its pods that have none.
+    pub(crate) groups: BTreeSet<FaultTarget>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PlacedPod {
     pub(crate) target: FaultTarget,
-    pub(crate) node: String,
+    /// Its outermost workload, or else the pod itself.
+    pub(crate) group: FaultTarget,
+    /// What the planner calls it: its own name if a replacement would keep that, or else `group`.
+    pub(crate) role: FaultTarget,
+    /// `None` for a pod that is yet to come.
+    pub(crate) node: Option<String>,
+    /// How many failures its work survives, or `None` if it is meant to run forever.
+    pub(crate) retries: Option<u64>,
     pub(crate) owner: Option<Uid>,
     /// Whether the pod has a volume that it can write to.
     pub(crate) has_volume: bool,
@@ -138,6 +165,50 @@ pub(crate) struct PlacedPod {
 }
 
 impl PlacedPod {
+    /// Reads a pod that is followed by its owners. `functions` are the canonical image names of the
+    /// host's functions.
+    pub(crate) fn of(lineage: &[Arc<Object>], functions: &[String]) -> Option<Self> {
+        let is_function = |container: Container<'_>| {
+            canonical_image_name(container.image()).is_ok_and(|name| functions.contains(&name))
+        };
+        let (object, owners) = lineage.split_first()?;
+        let value = object.value(None);
+        let pod = Pod(&value);
+        let target = target_of(object);
+        let group = group_of(owners).unwrap_or_else(|| target.clone());
+        let owner_in = |resource| {
+            owners
+                .first()
+                .filter(|owner| owner.key().resource == resource)
+        };
+        let keeps_name = owner_in(STATEFUL_SETS).is_some();
+        Some(Self {
+            role: if keeps_name { &target } else { &group }.clone(),
+            target,
+            group,
+            node: Some(pod.spec().node_name().to_owned()),
+            retries: retries(pod, owner_in(JOBS)),
+            owner: object
+                .metadata()
+                .controller()
+                .map(|owner| owner.uid.clone()),
+            has_volume: pod.spec().volumes().any(is_writable),
+            is_function: pod.spec().containers().any(is_function),
+            workload: Workload::replacing(pod, owners),
+        })
+    }
+
+    /// Returns a pod that stands for whichever pod of the same group comes next.
+    pub(crate) fn successor(&self) -> Self {
+        Self {
+            target: self.group.clone(),
+            role: self.group.clone(),
+            node: None,
+            owner: None,
+            ..self.clone()
+        }
+    }
+
     pub(crate) fn can_suffer(&self, kind: FaultKind) -> bool {
         match kind {
             FaultKind::DiskErrors
@@ -146,16 +217,23 @@ impl PlacedPod {
             | FaultKind::ShortWrites
             | FaultKind::TornAppends
             | FaultKind::LostNames => self.has_volume && !self.is_function,
-            FaultKind::Pause | FaultKind::ClockSkew => !self.is_function,
+            FaultKind::Pause
+            | FaultKind::ClockSkew
+            | FaultKind::StoreErrors
+            | FaultKind::LostReplies
+            | FaultKind::StoreLatency => !self.is_function,
             FaultKind::Eviction => self.workload.is_some(),
             FaultKind::Scaling => self.workload.as_ref().is_some_and(Workload::can_shrink),
             _ => true,
         }
     }
 
-    fn is_covered_by(&self, target: &FaultTarget) -> bool {
+    pub(crate) fn is_covered_by(&self, target: &FaultTarget) -> bool {
         match target {
-            FaultTarget::Node(node) => *node == self.node,
+            FaultTarget::Node(node) => self.node.as_ref() == Some(node),
+            FaultTarget::Workload(_) | FaultTarget::AllPods(_) => {
+                target.workload_name() == self.group.workload_name()
+            }
             FaultTarget::Pod { .. } => *target == self.target,
         }
     }
@@ -173,12 +251,8 @@ pub(crate) enum TargetError {
 }
 
 impl Topology {
-    /// Reads the topology. `checks` are the pods of the Jobs that are checks, and `functions` are
-    /// the canonical image names of the host's functions.
+    /// Reads the topology. `checks` are the Jobs that are checks.
     pub(crate) fn of(view: &View, checks: &[FaultTarget], functions: &[String]) -> Self {
-        let is_function = |container: Container<'_>| {
-            canonical_image_name(container.image()).is_ok_and(|name| functions.contains(&name))
-        };
         let nodes = view.list(&NODES, None);
         let mut topology = Self {
             nodes: nodes
@@ -187,28 +261,37 @@ impl Topology {
             workloads: Workload::all(view),
             ..Self::default()
         };
+        for resource in WORKLOADS.iter().chain(&[JOBS, CRON_JOBS]) {
+            let workloads = view.list(resource, None);
+            topology
+                .groups
+                .extend(workloads.filter_map(|object| group_of(&lineage(view, object))));
+        }
         for object in view.list(&PODS, None) {
-            let value = object.value(None);
-            let pod = Pod(&value);
-            if pod.is_terminal() || pod.spec().node_name().is_empty() {
+            let Some(placed) = PlacedPod::of(&lineage(view, object), functions) else {
+                continue;
+            };
+            topology.groups.insert(placed.group.clone());
+            let value = value_of(view, object);
+            if Pod(&value).is_terminal() || Pod(&value).spec().node_name().is_empty() {
                 continue;
             }
-            let owners = &object.metadata().owner_references;
-            let placed = PlacedPod {
-                target: target_of(object),
-                node: pod.spec().node_name().to_owned(),
-                owner: owners.first().map(|owner| owner.uid.clone()),
-                has_volume: pod.spec().volumes().any(is_writable),
-                is_function: pod.spec().containers().any(is_function),
-                workload: Workload::replacing(view, object),
-            };
-            if checks.contains(&placed.target) {
+            if checks.contains(&placed.group) {
                 topology.checks.push(placed);
             } else {
                 topology.pods.push(placed);
             }
         }
+        topology.groups.retain(|group| !checks.contains(group));
         topology
+    }
+
+    /// Adds a group that starts pods like this one after time zero.
+    pub(crate) fn expect(&mut self, later: &PlacedPod) {
+        self.groups.insert(later.group.clone());
+        if self.pods.iter().all(|pod| pod.group != later.group) {
+            self.pods.push(later.clone());
+        }
     }
 
     /// Returns whether a target is the pod of a check, or a node on which one may run.
@@ -223,7 +306,7 @@ impl Topology {
         let mut known = self.pods.iter().chain(&self.checks);
         match known.find(|known| known.target == *pod) {
             Some(placed) => !placed.is_function && placed.is_covered_by(target),
-            None => matches!(target, FaultTarget::Node(_)),
+            None => target == pod || matches!(target, FaultTarget::Node(_)),
         }
     }
 
@@ -248,9 +331,7 @@ impl Topology {
                 return Err(TargetError::HitsCheck(fault.to_string()));
             }
         }
-        if !matches!(fault, Disruption::Fault(_))
-            && workload::requests(fault, &self.workloads).is_empty()
-        {
+        if fault.targets().is_empty() && workload::changed(fault, &self.workloads).is_empty() {
             return Err(TargetError::NoWorkload(fault.to_string()));
         }
         Ok(())
@@ -258,11 +339,18 @@ impl Topology {
 
     fn check_exists(&self, target: &FaultTarget) -> Result<(), TargetError> {
         let pods = self.pods.iter().chain(&self.checks);
-        let targets = pods.map(|pod| &pod.target).chain(&self.nodes);
-        if targets.clone().any(|known| known == target) {
-            return Ok(());
+        let mut targets: Vec<&FaultTarget> = Vec::new();
+        let named = pods.map(|pod| &pod.target).chain(&self.nodes);
+        let checks = self.checks.iter().map(|pod| &pod.group);
+        for known in named.chain(&self.groups).chain(checks) {
+            if known == target || known.clone().all_pods() == *target {
+                return Ok(());
+            }
+            if !targets.contains(&known) {
+                targets.push(known);
+            }
         }
-        let mut known: Vec<String> = targets.map(ToString::to_string).collect();
+        let mut known: Vec<String> = targets.iter().map(ToString::to_string).collect();
         if known.len() > TARGETS_SHOWN {
             known.truncate(TARGETS_SHOWN);
             known.push("and more".to_owned());
@@ -278,7 +366,10 @@ impl Topology {
     pub(crate) fn example() -> Self {
         let pod = |name: &str, node: &str, owner: &str| PlacedPod {
             target: FaultTarget::pod(name),
-            node: node.to_owned(),
+            group: FaultTarget::Workload(owner.to_owned()),
+            role: FaultTarget::pod(name),
+            node: Some(node.to_owned()),
+            retries: None,
             owner: Some(owner.into()),
             has_volume: true,
             is_function: false,
@@ -286,15 +377,27 @@ impl Topology {
         };
         Self {
             pods: vec![
-                pod("db-0", "a", "db"),
-                pod("db-1", "b", "db"),
-                pod("db-2", "c", "db"),
+                pod("db-0", "a", "statefulset/db"),
+                pod("db-1", "b", "statefulset/db"),
+                pod("db-2", "c", "statefulset/db"),
             ],
-            checks: vec![pod("verify-x", "a", "verify")],
+            checks: vec![pod("verify-x", "a", "job/verify")],
             has_later_checks: false,
             nodes: ["a", "b", "c"].map(FaultTarget::node).into(),
             workloads: vec![Workload::example()],
+            groups: [Workload::example().target()].into(),
         }
+    }
+}
+
+fn retries(pod: Pod<'_>, job: Option<&Arc<Object>>) -> Option<u64> {
+    let limit = job.and_then(|job| Job(&job.value(None)).spec().backoff_limit());
+    let limit = limit.map(i64::unsigned_abs);
+    match pod.spec().restart_policy() {
+        "Never" => Some(limit.unwrap_or(0)),
+        // A Job fails as soon as the restarts in place reach its limit.
+        "OnFailure" => Some(limit.unwrap_or(u64::MAX).saturating_sub(1)),
+        _ => None,
     }
 }
 
@@ -318,7 +421,7 @@ mod tests {
         assert_eq!(
             check("partition db-0 from db-3 at 1s for 1s").unwrap(),
             "the plan names db-3, but the targets are db-0, db-1, db-2, verify-x, node/a, \
-             node/b, node/c"
+             node/b, node/c, statefulset/db, job/verify"
         );
         for plan in [
             "update web:1 to web:2 at 1s",
@@ -328,6 +431,7 @@ mod tests {
         }
         for plan in [
             "crash verify-x at 1s",
+            "crash job/verify/* at 1s",
             "evict verify-x at 1s",
             "pause node/a at 1s for 1s",
         ] {

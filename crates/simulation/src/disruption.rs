@@ -12,7 +12,7 @@ use crate::plan::PlanError;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Disruption {
-    /// A fault of the network, a machine or a disk.
+    /// A fault of the network, a machine, a disk or a store.
     Fault(WorkloadFault),
     /// Evicts this pod, unless it is gone or a disruption budget forbids it.
     Evict(FaultTarget),
@@ -37,10 +37,8 @@ impl Disruption {
     /// Returns whether it does all its damage at once, so that a duration would mean nothing.
     pub(crate) fn is_momentary(&self) -> bool {
         match self {
-            Self::Fault(fault) => matches!(
-                fault,
-                WorkloadFault::Crash(FaultTarget::Pod { .. }) | WorkloadFault::Silence(_)
-            ),
+            Self::Fault(WorkloadFault::Crash(target)) => !matches!(target, FaultTarget::Node(_)),
+            Self::Fault(fault) => matches!(fault, WorkloadFault::Silence(_)),
             Self::Evict(_) | Self::Update { .. } => true,
             Self::Scale { .. } => false,
         }
@@ -53,16 +51,52 @@ impl Disruption {
         }
     }
 
-    /// Returns the pods and nodes that it names.
+    /// Returns the pods, workloads and nodes that it names.
     pub(crate) fn targets(&self) -> Vec<&FaultTarget> {
         match self {
-            Self::Fault(fault) => match FaultScope::of(fault) {
-                FaultScope::Network(link) => std::iter::once(&link.from).chain(&link.to).collect(),
-                FaultScope::Machine(target) | FaultScope::Disk(target) => vec![target],
-            },
+            Self::Fault(fault) => FaultScope::of(fault).targets(),
             Self::Evict(pod) => vec![pod],
             Self::Scale { .. } | Self::Update { .. } => Vec::new(),
         }
+    }
+
+    /// Returns the same as [`Self::targets`], in the same order.
+    pub(crate) fn targets_mut(&mut self) -> Vec<&mut FaultTarget> {
+        let fault = match self {
+            Self::Fault(fault) => fault,
+            Self::Evict(pod) => return vec![pod],
+            Self::Scale { .. } | Self::Update { .. } => return Vec::new(),
+        };
+        match fault {
+            WorkloadFault::Partition(link)
+            | WorkloadFault::Reset(link)
+            | WorkloadFault::Silence(link)
+            | WorkloadFault::Latency { link, .. }
+            | WorkloadFault::DatagramLoss { link, .. }
+            | WorkloadFault::DatagramDuplication { link, .. }
+            | WorkloadFault::DatagramReordering { link, .. }
+            | WorkloadFault::SplitSegments { link, .. } => std::iter::once(&mut link.from)
+                .chain(&mut link.to)
+                .collect(),
+            WorkloadFault::Crash(target)
+            | WorkloadFault::Pause(target)
+            | WorkloadFault::DiskFull(target)
+            | WorkloadFault::TornAppends(target)
+            | WorkloadFault::LostNames(target)
+            | WorkloadFault::ClockSkew { target, .. }
+            | WorkloadFault::DiskErrors { target, .. }
+            | WorkloadFault::SyncErrors { target, .. }
+            | WorkloadFault::ShortWrites { target, .. }
+            | WorkloadFault::StoreErrors { target, .. }
+            | WorkloadFault::LostReplies { target, .. }
+            | WorkloadFault::StoreLatency { target, .. } => vec![target],
+        }
+    }
+
+    pub(crate) fn names_workload(&self) -> bool {
+        self.targets()
+            .iter()
+            .any(|target| target.workload_name().is_some())
     }
 
     pub(crate) fn is_on_network(&self) -> bool {

@@ -16,15 +16,31 @@ pub enum Exercise {
     DiskError,
     /// A datagram, or a segment of a connection, has not arrived.
     LostMessage,
+    /// A pod has crashed while it waited for an SQL or key-value call.
+    CrashDuringStoreCall,
+    /// A fault has delayed such a call.
+    SlowStoreCall,
+    /// Such a call has failed, because its store could not serve it.
+    StoreError,
+    /// A commit has reached its store, and its reply was lost.
+    LostCommitReply,
 }
 
 impl Exercise {
-    pub(crate) const ALL: [Self; 5] = [
+    /// Those that a summary always has.
+    pub(crate) const COMMON: [Self; 5] = [
         Self::Recovery,
         Self::CrashDuringSync,
         Self::LostChange,
         Self::DiskError,
         Self::LostMessage,
+    ];
+    /// Those that it has if the application makes SQL or key-value calls.
+    pub(crate) const OF_STORES: [Self; 4] = [
+        Self::CrashDuringStoreCall,
+        Self::SlowStoreCall,
+        Self::StoreError,
+        Self::LostCommitReply,
     ];
 }
 
@@ -36,6 +52,10 @@ impl fmt::Display for Exercise {
             Self::LostChange => "a change to a file was lost",
             Self::DiskError => "a disk call failed",
             Self::LostMessage => "a message was lost",
+            Self::CrashDuringStoreCall => "a pod crashed during a store call",
+            Self::SlowStoreCall => "a store call was slow",
+            Self::StoreError => "a store call failed",
+            Self::LostCommitReply => "the reply to a commit was lost",
         })
     }
 }

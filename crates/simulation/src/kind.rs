@@ -47,6 +47,12 @@ pub enum FaultKind {
     Scaling,
     /// Workloads roll out another image. This needs `Simulation::update`.
     Update,
+    /// Some SQL and key-value calls fail without an effect.
+    StoreErrors,
+    /// Some SQL and key-value calls take effect, and still report an error.
+    LostReplies,
+    /// SQL and key-value calls are slow, and so are the syncs of replicated claims.
+    StoreLatency,
 }
 
 impl FaultKind {
@@ -72,7 +78,17 @@ impl FaultKind {
         Self::Eviction,
         Self::Scaling,
         Self::Update,
+        Self::StoreErrors,
+        Self::LostReplies,
+        Self::StoreLatency,
     ];
+
+    pub(crate) fn is_on_store(self) -> bool {
+        matches!(
+            self,
+            Self::StoreErrors | Self::LostReplies | Self::StoreLatency
+        )
+    }
 
     fn name(self) -> &'static str {
         match self {
@@ -96,6 +112,9 @@ impl FaultKind {
             Self::Eviction => "eviction",
             Self::Scaling => "scaling",
             Self::Update => "update",
+            Self::StoreErrors => "store-errors",
+            Self::LostReplies => "lost-replies",
+            Self::StoreLatency => "store-latency",
         }
     }
 }

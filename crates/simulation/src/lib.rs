@@ -14,6 +14,7 @@
 //! | `disruption`, `trigger`, `plan` | faults, the calls that they wait for, and their times |
 //! | `kind`, `planner` | the plan of a seed |
 //! | `watcher` | what the pods do during a run, and the triggers that this fires |
+//! | `roster` | the pods that come and go, and which of them a fault picks |
 //! | `shrink` | the search for a smaller plan |
 //! | `situation`, `exercise` | the evidence: what programs mark, and what the faults have caused |
 //! | `problem`, `timeline`, `report` | the ways to fail, and their text and picture |
@@ -28,6 +29,7 @@ mod planner;
 mod pool;
 mod problem;
 mod report;
+mod roster;
 mod run;
 mod scenario;
 mod search;

@@ -8,7 +8,7 @@ use coracle_base::{exact_duration, parse_duration};
 use coracle_runtime::{FaultTarget, InvalidFault, ParseFaultError};
 
 use crate::disruption::Disruption;
-use crate::trigger::{Call, TRIGGER_WAIT, Trigger};
+use crate::trigger::{Call, Trigger};
 
 /// The maximum number of faults in a plan. A report prints them all.
 pub(crate) const FAULTS_MAX: usize = 1_024;
@@ -16,6 +16,8 @@ pub(crate) const FAULTS_MAX: usize = 1_024;
 pub(crate) const TIME_MAX: Duration = Duration::from_hours(24);
 /// The words for an empty plan.
 const NO_FAULTS: &str = "no faults";
+/// The word for the time of a fault that comes before time zero.
+const STARTUP: &str = "startup";
 
 /// A fault, and when it happens.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,11 +27,15 @@ pub struct PlannedFault {
     /// When it is injected, up to 24 hours. Time zero is when the application is ready and the
     /// checks have started.
     pub at: Duration,
+    /// Whether it comes before time zero instead. It then needs a trigger, for which it waits from
+    /// when the manifest is applied until the application is ready, and `at` must be zero.
+    pub is_at_startup: bool,
     /// Skips the fault unless this pod is then the one that sends the most to the application's
     /// other pods. That is usually their leader.
     pub if_busiest: Option<FaultTarget>,
     /// The calls that it waits for from then on. If they take more than 5 seconds, it is not
-    /// injected.
+    /// injected. If they begin with the start of a workload's pod, they may take as long as faults
+    /// can begin.
     pub trigger: Option<Trigger>,
     /// How much later it is healed, up to 24 hours. This is zero for a pod's crash, silenced
     /// connections, an eviction and an update, which have nothing to heal.
@@ -37,10 +43,20 @@ pub struct PlannedFault {
 }
 
 impl PlannedFault {
-    /// Returns the latest time at which the fault may be healed.
+    /// Returns the time at which the fault is healed, unless it waits for a trigger.
     pub(crate) fn end(&self) -> Duration {
-        let wait = self.trigger.as_ref().map(|_| TRIGGER_WAIT);
-        self.at + wait.unwrap_or_default() + self.duration
+        self.at + self.duration
+    }
+
+    /// A fault before time zero cannot depend on the cluster's topology, which is read only then.
+    fn can_be_at_startup(&self) -> bool {
+        let is_on_pods = matches!(self.fault, Disruption::Fault(_))
+            && !self
+                .fault
+                .targets()
+                .iter()
+                .any(|target| matches!(target, FaultTarget::Node(_)));
+        is_on_pods && self.trigger.is_some() && self.if_busiest.is_none() && self.at.is_zero()
     }
 
     fn validate(&self) -> Result<(), PlanError> {
@@ -53,6 +69,9 @@ impl PlannedFault {
             expect_pod(&trigger.pod)?;
         }
         self.if_busiest.iter().try_for_each(expect_pod)?;
+        if self.is_at_startup && !self.can_be_at_startup() {
+            return Err(PlanError::Startup(self.fault.to_string()));
+        }
         if self.at > TIME_MAX || self.duration > TIME_MAX {
             return Err(PlanError::TooLate(self.fault.to_string()));
         }
@@ -68,15 +87,19 @@ impl PlannedFault {
 
 fn expect_pod(target: &FaultTarget) -> Result<(), PlanError> {
     match target {
-        FaultTarget::Pod { .. } => Ok(()),
-        FaultTarget::Node(_) => Err(PlanError::NotAPod(target.clone())),
+        FaultTarget::Pod { .. } | FaultTarget::Workload(_) => Ok(()),
+        FaultTarget::Node(_) | FaultTarget::AllPods(_) => Err(PlanError::NotAPod(target.clone())),
     }
 }
 
 /// Formats as `partition db-0 from db-1 at 3.2s for 4s`.
 impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at {}", self.fault, exact_duration(self.at))?;
+        if self.is_at_startup {
+            write!(f, "{} at {STARTUP}", self.fault)?;
+        } else {
+            write!(f, "{} at {}", self.fault, exact_duration(self.at))?;
+        }
         if let Some(pod) = &self.if_busiest {
             write!(f, " if {pod} is busiest")?;
         }
@@ -122,7 +145,7 @@ pub enum PlanError {
     /// This word is not a number from 0 to 65,535.
     #[error("expected a number of replicas, but found {0:?}")]
     Replicas(String),
-    /// An eviction or a trigger names a node.
+    /// An eviction or a trigger names a node, or all pods of a workload.
     #[error("expected a pod, but found {0}")]
     NotAPod(FaultTarget),
     /// This fault lasts until it is healed, but has no duration.
@@ -134,6 +157,12 @@ pub enum PlanError {
     /// This fault's time or duration exceeds 24 hours.
     #[error("the time and the duration of `{0}` may be at most 24h")]
     TooLate(String),
+    /// This fault cannot come before time zero.
+    #[error(
+        "`{0}` cannot happen at startup; such a fault applies only to pods, changes no workload, \
+         and only waits for calls, as in `crash job/a at startup on write 1 of job/a`"
+    )]
+    Startup(String),
     /// The plan has more than 1,024 faults.
     #[error("a plan may have at most {FAULTS_MAX} faults")]
     TooManyFaults,
@@ -154,7 +183,7 @@ impl Plan {
     }
 
     pub(crate) fn of_valid(mut faults: Vec<PlannedFault>) -> Self {
-        faults.sort_by_key(|planned| planned.at);
+        faults.sort_by_key(|planned| (!planned.is_at_startup, planned.at));
         Self { faults }
     }
 
@@ -163,9 +192,26 @@ impl Plan {
         &self.faults
     }
 
-    /// Returns the latest time at which a fault may be healed.
-    pub(crate) fn end(&self) -> Duration {
-        let ends = self.faults.iter().map(PlannedFault::end);
+    /// Returns the faults that come before time zero.
+    pub(crate) fn at_startup(&self) -> &[PlannedFault] {
+        let count = self.faults.partition_point(|planned| planned.is_at_startup);
+        &self.faults[..count]
+    }
+
+    /// Adds faults, and drops the latest ones if there are too many.
+    pub(crate) fn preceded_by(self, mut faults: Vec<PlannedFault>) -> Self {
+        faults.extend(self.faults);
+        faults.truncate(FAULTS_MAX);
+        Self::of_valid(faults)
+    }
+
+    /// Returns the latest time at which a fault may be healed, if faults begin within `window`.
+    pub(crate) fn end(&self, window: Duration) -> Duration {
+        let ends = self.faults.iter().map(|planned| match &planned.trigger {
+            _ if planned.is_at_startup => Duration::ZERO,
+            Some(trigger) => planned.end() + trigger.wait(planned.at, window),
+            None => planned.end(),
+        });
         ends.max().unwrap_or_default()
     }
 }
@@ -209,9 +255,9 @@ fn parse_fault(text: &str) -> Result<PlannedFault, PlanError> {
         words => (words, Duration::ZERO),
     };
     // A pod may be named `at`.
-    let at = words
-        .windows(2)
-        .rposition(|pair| pair[0] == "at" && parse_duration(pair[1]).is_some());
+    let at = words.windows(2).rposition(|pair| {
+        pair[0] == "at" && (pair[1] == STARTUP || parse_duration(pair[1]).is_some())
+    });
     let (fault, when) = words.split_at(at.ok_or_else(malformed)?);
     let (if_busiest, rest) = match &when[2..] {
         ["if", pod, "is", "busiest", rest @ ..] => (Some(pod.parse()?), rest),
@@ -222,9 +268,15 @@ fn parse_fault(text: &str) -> Result<PlannedFault, PlanError> {
         ["on", trigger @ ..] => Some(trigger.join(" ").parse()?),
         _ => return Err(malformed()),
     };
+    let is_at_startup = when[1] == STARTUP;
     Ok(PlannedFault {
         fault: fault.join(" ").parse()?,
-        at: time(when[1])?,
+        at: if is_at_startup {
+            Duration::ZERO
+        } else {
+            time(when[1])?
+        },
+        is_at_startup,
         if_busiest,
         trigger,
         duration,
@@ -243,7 +295,7 @@ mod tests {
             plan.to_string(),
             "crash db-2 at 250ms; partition db-0 from db-1 at 3.2s for 4s"
         );
-        assert_eq!(plan.end(), Duration::from_millis(7_200));
+        assert_eq!(plan.end(Duration::ZERO), Duration::from_millis(7_200));
         assert_eq!(Plan::default().to_string().parse(), Ok(Plan::default()));
     }
 
@@ -263,6 +315,8 @@ mod tests {
             (many.as_str(), "a plan may have at most 1024 faults"),
             ("crash a at 1s on write 0 of a", "expected calls such as"),
             ("crash a at 1s on write 1 of node/a", "expected a pod"),
+            ("crash a at startup", "`crash a` cannot happen at startup"),
+            ("crash a at 1s on write 1 of job/a/*", "expected a pod"),
             ("evict node/a at 1s", "expected a pod"),
             ("scale a to many at 1s for 1s", "expected a number"),
         ] {

@@ -4,16 +4,20 @@
 //! crashes is rarely reached if every plan also spends its time on ten other kinds. A plan has
 //!
 //! - *conditions*, which hold throughout: latency, a lossy network, a weak file system;
-//! - up to three *series*, each with one kind of fault and a pace of its own (`series.rs`).
+//! - up to three *series*, each with one kind of fault and a pace of its own (`series.rs`);
+//! - *aimed* faults at single calls of new pods, or at the same call again and again (`aimed.rs`).
 
+mod aimed;
 mod series;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_base::Rng;
 use coracle_runtime::activity::Transport;
 use coracle_runtime::{FaultTarget, Link, WorkloadFault};
 
+pub(crate) use self::aimed::{can_aim_at_startup, draw_startup};
 use crate::application::{PlacedPod, Topology};
 use crate::disruption::Disruption;
 use crate::kind::FaultKind;
@@ -31,6 +35,8 @@ const REPLICAS_MAX: usize = 32;
 const JITTERS: &[u64] = &[1, 3, 6, 12, 30, 80];
 /// The percentages of datagrams that a condition affects.
 const RATES: &[u8] = &[1, 3, 10, 20];
+/// The same for the calls to a store, of which there are far fewer.
+const STORE_RATES: &[u8] = &[3, 10, 20, 30];
 const PERCENTAGES: &[u8] = &[10, 30, 50, 80];
 
 /// The percentage of seeds that have a kind as a condition.
@@ -42,7 +48,10 @@ fn condition_percent(kind: FaultKind) -> u64 {
         | FaultKind::DatagramDuplication
         | FaultKind::DatagramReordering
         | FaultKind::SplitSegments
-        | FaultKind::ShortWrites => 30,
+        | FaultKind::ShortWrites
+        | FaultKind::StoreErrors
+        | FaultKind::LostReplies
+        | FaultKind::StoreLatency => 30,
         _ => 0,
     }
 }
@@ -52,7 +61,10 @@ fn weight(kind: FaultKind, profile: &Profile) -> usize {
     match kind {
         FaultKind::Crash => 20,
         FaultKind::Partition if profile.has_peers => 20,
-        FaultKind::Update => 10,
+        FaultKind::Update
+        | FaultKind::StoreErrors
+        | FaultKind::LostReplies
+        | FaultKind::StoreLatency => 10,
         FaultKind::Latency
         | FaultKind::Pause
         | FaultKind::ClockSkew
@@ -91,7 +103,29 @@ pub(crate) struct Choices<'a> {
 impl<'a> Choices<'a> {
     fn pods_for(self, kind: FaultKind) -> Vec<&'a PlacedPod> {
         let pods = self.topology.pods.iter();
-        pods.filter(|pod| pod.can_suffer(kind)).collect()
+        pods.filter(|pod| self.fits(kind, pod)).collect()
+    }
+
+    /// Returns one pod for each target that a plan can name.
+    fn roles_for(self, kind: FaultKind) -> Vec<&'a PlacedPod> {
+        let mut roles = BTreeSet::new();
+        let mut pods = self.pods_for(kind);
+        pods.retain(|pod| roles.insert(pod.role.clone()));
+        pods
+    }
+
+    fn fits(self, kind: FaultKind, pod: &PlacedPod) -> bool {
+        // Nothing is known about the calls of a new version.
+        let may_use_store =
+            self.profile.store_users.contains(&pod.group) || !self.options.updates.is_empty();
+        let has_effect = match kind {
+            FaultKind::StoreErrors | FaultKind::LostReplies => may_use_store,
+            FaultKind::StoreLatency => {
+                may_use_store || self.profile.replicating.contains(&pod.group)
+            }
+            _ => true,
+        };
+        has_effect && pod.can_suffer(kind)
     }
 
     fn allows(self, kind: FaultKind) -> bool {
@@ -112,6 +146,8 @@ impl<'a> Choices<'a> {
             FaultKind::Reset | FaultKind::Silence | FaultKind::SplitSegments => {
                 transports.contains(&Transport::Tcp)
             }
+            FaultKind::StoreLatency if !self.profile.replicating.is_empty() => true,
+            _ if kind.is_on_store() => !self.profile.store_users.is_empty(),
             _ => true,
         }
     }
@@ -135,6 +171,8 @@ pub(crate) fn draw(seed: u64, choices: Choices<'_>) -> Plan {
         }
         planner.add_faults(&kinds);
     }
+    planner.aim_at_later_pods();
+    planner.repeat_aimed_fault();
     planner.faults.truncate(FAULTS_MAX);
     Plan::of_valid(planner.faults)
 }
@@ -190,6 +228,7 @@ impl Planner<'_> {
         self.faults.push(PlannedFault {
             fault,
             at: timing.at,
+            is_at_startup: false,
             if_busiest: timing.if_busiest.clone(),
             trigger: timing.trigger.clone(),
             duration,
@@ -237,6 +276,7 @@ impl Planner<'_> {
         };
         let percentages = match kind {
             FaultKind::SplitSegments | FaultKind::ShortWrites => PERCENTAGES,
+            FaultKind::StoreErrors | FaultKind::LostReplies => STORE_RATES,
             _ => RATES,
         };
         let severity = Severity {
@@ -244,14 +284,14 @@ impl Planner<'_> {
             delay: Duration::ZERO,
             jitter: self.time_within(JITTERS),
         };
-        for pod in self.choices.pods_for(kind).into_iter().take(REPLICAS_MAX) {
-            let link = Link::around(pod.target.clone());
+        for pod in self.choices.roles_for(kind).into_iter().take(REPLICAS_MAX) {
+            let link = Link::around(pod.role.clone().all_pods());
             self.add(severity.fault(kind, link), &throughout);
         }
     }
 }
 
-/// The values of a fault of the network or a disk. Each kind uses those that it has.
+/// The values of a fault of the network, a disk or a store. Each kind uses those that it has.
 #[derive(Clone, Copy)]
 struct Severity {
     percent: u8,
@@ -260,7 +300,7 @@ struct Severity {
 }
 
 impl Severity {
-    /// Returns the fault on a link, or on the disk of its sender.
+    /// Returns the fault on a link, or on the disk or the stores of its sender.
     fn fault(self, kind: FaultKind, link: Link) -> WorkloadFault {
         let Self {
             percent,
@@ -287,7 +327,13 @@ impl Severity {
             FaultKind::DiskFull => WorkloadFault::DiskFull(target),
             FaultKind::TornAppends => WorkloadFault::TornAppends(target),
             FaultKind::LostNames => WorkloadFault::LostNames(target),
-            _ => unreachable!("{kind} is a fault of neither the network nor a disk"),
+            FaultKind::StoreErrors => WorkloadFault::StoreErrors { target, percent },
+            FaultKind::LostReplies => WorkloadFault::LostReplies { target, percent },
+            FaultKind::StoreLatency => WorkloadFault::StoreLatency {
+                target,
+                jitter: delay + jitter,
+            },
+            _ => unreachable!("{kind} is not a fault of the network, a disk or a store"),
         }
     }
 }

@@ -7,7 +7,7 @@ use coracle_base::exact_duration;
 use coracle_runtime::FaultTarget;
 use coracle_why::line;
 
-/// A container's exit with a code other than 0.
+/// A container's exit with a code other than 0, or that of a server with any code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Exit {
     pub(crate) pod: FaultTarget,
@@ -37,6 +37,8 @@ pub(crate) enum Problem {
     JobFailed { job: String, message: String },
     #[error("the container {} of {} {}", .exit.container, .exit.pod, .exit)]
     Crashed { exit: Exit },
+    #[error("the container {} of {} should keep running, but {}", .exit.container, .exit.pod, .exit)]
+    Quit { exit: Exit },
     /// A guest has trapped in a request or a call, which its container survives.
     #[error("a handler in the container {container} of {pod} trapped: \"{}\"", line(.cause))]
     Trapped {
@@ -87,7 +89,9 @@ impl Problem {
 
     pub(crate) fn exit(&self) -> Option<&Exit> {
         match self {
-            Self::JobExited { exit, .. } | Self::Crashed { exit } => Some(exit),
+            Self::JobExited { exit, .. } | Self::Crashed { exit } | Self::Quit { exit } => {
+                Some(exit)
+            }
             _ => None,
         }
     }

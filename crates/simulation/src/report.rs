@@ -1,11 +1,12 @@
 //! The results of a simulation, and their text. The text of a [`Finding`] and of a [`Summary`]
 //! depends only on the options, so that a replay prints the same bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
 use coracle_member_handle::{Error, ErrorKind};
+use coracle_runtime::FaultTarget;
 use coracle_why::pluralize;
 
 use crate::exercise::Exercise;
@@ -17,10 +18,10 @@ use crate::timeline::Timeline;
 /// How much of a timeline a report shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// Every fault, a few lines after each, and the last 30 lines. Messages and disk calls appear
+    /// Every fault, a few lines after each, and the last 30 lines. Messages and other calls appear
     /// only just before a fault and at the end.
     Excerpt,
-    /// Every line that the cluster's trace has kept, with all messages and disk calls.
+    /// Every line that the cluster's trace has kept, with all messages, disk calls and store calls.
     Everything,
 }
 
@@ -49,6 +50,7 @@ pub struct Summary {
     pub(crate) progress: Progress,
     pub(crate) situations: BTreeMap<String, Occurrences>,
     pub(crate) exercised: BTreeMap<Exercise, Occurrences>,
+    pub(crate) spared: BTreeSet<FaultTarget>,
     pub(crate) first_seed: u64,
     /// The highest seed, with its plan and its timeline.
     pub(crate) seed: u64,
@@ -74,9 +76,14 @@ impl Summary {
     }
 
     /// Returns how often the faults have caused each [`Exercise`], including those that they never
-    /// have.
+    /// have. Those about stores are present only if the application uses one.
     pub fn exercised(&self) -> &BTreeMap<Exercise, Occurrences> {
         &self.exercised
+    }
+
+    /// Returns the workloads, and the pods without one, that no fault has hit under any seed.
+    pub fn spared(&self) -> &BTreeSet<FaultTarget> {
+        &self.spared
     }
 
     /// Returns the plan and the timeline of the highest seed, as indented lines.
@@ -90,8 +97,8 @@ impl Summary {
     }
 }
 
-/// Formats as `500 seeds pass, with 1612 faults`, followed by a line for each exercise if there
-/// were faults, and for each situation.
+/// Formats as `500 seeds pass, with 1612 faults`, followed by a line for each exercise and each
+/// spared workload if there were faults, and for each situation.
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let faults = pluralize(self.progress.faults, "fault");
@@ -106,6 +113,9 @@ impl fmt::Display for Summary {
         if self.progress.faults > 0 {
             for (exercise, occurrences) in &self.exercised {
                 write!(f, "\n  {exercise}: {occurrences}")?;
+            }
+            for workload in &self.spared {
+                write!(f, "\n  no fault hit {workload}")?;
             }
         }
         for (name, occurrences) in &self.situations {
@@ -248,8 +258,6 @@ impl fmt::Debug for SimulationError {
 
 #[cfg(test)]
 mod tests {
-    use coracle_runtime::FaultTarget;
-
     use super::*;
     use crate::problem::Exit;
     use crate::timeline::tests::{exited, output, timeline};

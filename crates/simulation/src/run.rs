@@ -2,7 +2,7 @@
 
 mod faults;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use coracle_api::resources::PODS;
+use coracle_api::resources::{CRON_JOBS, PODS};
 use coracle_api::{ObjectKey, UserInfo};
 use coracle_base::caught;
 use coracle_member::member_set::MemberSet;
 use coracle_member_handle::{Error, ErrorKind};
-use coracle_runtime::{FaultTarget, canonical_image_name};
+use coracle_runtime::FaultTarget;
 use coracle_store::View;
 use futures_util::FutureExt as _;
 use futures_util::future::{try_join, try_join_all};
@@ -66,6 +66,8 @@ pub(crate) struct Outcome {
     pub(crate) timeline: Timeline,
     pub(crate) profile: Profile,
     pub(crate) exercised: BTreeMap<Exercise, u64>,
+    /// The groups that a fault has applied to.
+    pub(crate) hit: BTreeSet<FaultTarget>,
     /// How long after time zero the last Job or closure that faces the faults has ended.
     pub(crate) checks_took: Duration,
     pub(crate) virtual_time: Duration,
@@ -74,8 +76,8 @@ pub(crate) struct Outcome {
 
 pub(crate) struct Injected {
     planned: PlannedFault,
-    /// The time since time zero, which is later than planned if there is a trigger.
-    at: Duration,
+    /// The same with its actual pods and times.
+    actual: PlannedFault,
 }
 
 impl Outcome {
@@ -85,18 +87,17 @@ impl Outcome {
         let mut faults = self.plan.faults().to_vec();
         faults.retain(|planned| self.injected.iter().any(|one| one.planned == *planned));
         for planned in &mut faults {
-            planned.if_busiest = None;
+            // For a workload, the question also picks the pod.
+            planned
+                .if_busiest
+                .take_if(|pod| pod.workload_name().is_none());
         }
         Plan::of_valid(faults)
     }
 
     /// Returns the injected faults with their actual times instead of triggers.
     pub(crate) fn actual_plan(&self) -> Plan {
-        let actual = |one: &Injected| PlannedFault {
-            at: one.at,
-            trigger: None,
-            ..one.planned.clone()
-        };
+        let actual = |one: &Injected| one.actual.clone();
         Plan::of_valid(self.injected.iter().map(actual).collect())
     }
 }
@@ -181,7 +182,7 @@ async fn on_new_cluster(scenario: &Scenario, task: &Task, shared: &Shared) -> Re
         scenario,
         task,
         shared,
-        watcher: Watcher::start(&cluster, began),
+        watcher: Watcher::start(&cluster, scenario, began),
         cluster,
         began,
     };
@@ -226,17 +227,18 @@ struct Schedule {
 impl Run<'_> {
     /// Returns an error as soon as the verdict is known not to be `Passed`.
     async fn steps(&self) -> Result<(), Verdict> {
-        self.start_application().await?;
-        let plan = self.choose_plan()?;
+        let at_startup = self.choose_startup_faults();
+        self.start_application(&at_startup).boxed_local().await?;
+        let plan = self.choose_plan(at_startup)?;
         let origin = Instant::now();
-        let calm = origin + plan.end().max(self.task.window);
+        let calm = origin + plan.end(self.task.window).max(self.task.window);
         let schedule = Schedule {
             origin,
             deadline: calm + self.scenario.options.timeout,
         };
         self.shared.outcome.lock().timeline.origin = origin - self.began;
         self.shared.has_started.store(true, Ordering::Relaxed);
-        self.watcher.begin_profile(self.check_pods());
+        self.watcher.begin_profile();
         let checks_crashes = self.scenario.options.checks_crashes;
         tokio::select! {
             biased;
@@ -262,6 +264,7 @@ impl Run<'_> {
             let crash = {
                 let mut outcome = self.shared.outcome.lock();
                 outcome.timeline.trace = trace;
+                outcome.timeline.exits = self.watcher.exits();
                 outcome
                     .timeline
                     .first_crash(&outcome.actual_plan(), &outcome.topology)
@@ -278,11 +281,16 @@ impl Run<'_> {
     }
 
     async fn face(&self, plan: &Plan, schedule: Schedule) -> Result<(), Verdict> {
-        let faults = self.inflict_all(plan, schedule).boxed_local();
+        let faults = self.inflict_plan(plan, schedule).boxed_local();
         let checks = self.check_during(schedule).boxed_local();
         if self.scenario.checks_afterwards() {
             try_join(faults, checks).await?;
-            let healed = self.shared.outcome.lock().actual_plan().end();
+            let healed = self
+                .shared
+                .outcome
+                .lock()
+                .actual_plan()
+                .end(self.task.window);
             sleep_until(schedule.origin + healed.max(self.task.window) + SETTLE).await;
             return self.check_afterwards().await;
         }
@@ -295,14 +303,23 @@ impl Run<'_> {
     }
 
     /// Applies the application and then the Jobs that are checks, and waits for their pods.
-    async fn start_application(&self) -> Result<(), Verdict> {
+    async fn start_application(&self, faults: &[PlannedFault]) -> Result<(), Verdict> {
         let scenario = self.scenario;
         let apply = scenario.driver.apply;
         let not_started = |cause: String| Problem::NotStarted { cause };
         let manifest = &scenario.options.manifest;
-        if !manifest.is_empty() {
-            apply(Arc::clone(&self.cluster), manifest.clone()).await?;
-        }
+        let start = async {
+            if !manifest.is_empty() {
+                apply(Arc::clone(&self.cluster), manifest.clone()).await?;
+            }
+            self.until_ready(&application::unready, not_started).await?;
+            self.watcher.disarm();
+            Ok::<(), Verdict>(())
+        };
+        // The faults come first, so that they wait for their calls before any pod runs.
+        let faults = async { Ok(self.inflict_all(faults, self.began).await?) };
+        try_join(faults, start).await?;
+        // A fault may have outlasted the start.
         self.until_ready(&application::unready, not_started).await?;
 
         for job in &scenario.jobs {
@@ -317,31 +334,50 @@ impl Run<'_> {
         };
         self.until_ready(&starting_job, not_started).await?;
 
-        if self.view().count(&PODS, None) == 0 {
+        let view = self.view();
+        if view.count(&PODS, None) == 0 && view.count(&CRON_JOBS, None) == 0 {
             let error = SimulationError::tests_nothing("the manifest creates no pod");
             return Err(Verdict::Invalid(error));
         }
         Ok(())
     }
 
-    fn choose_plan(&self) -> Result<Plan, Verdict> {
-        let task = self.task;
-        let functions = self.scenario.driver.functions.iter();
-        let functions: Vec<String> = functions
-            .filter_map(|image| canonical_image_name(image).ok())
-            .collect();
-        let view = self.view();
-        let mut topology = Topology::of(&view, &self.check_pods(), &functions);
-        topology.has_later_checks = self.scenario.jobs.iter().any(|job| job.awaits_pods(&view));
-        let choices = Choices {
+    fn choices<'a>(&'a self, topology: &'a Topology) -> Choices<'a> {
+        Choices {
             options: &self.scenario.options,
-            topology: &topology,
-            profile: &task.profile,
-            window: task.window,
+            topology,
+            profile: &self.task.profile,
+            window: self.task.window,
+        }
+    }
+
+    fn choose_startup_faults(&self) -> Vec<PlannedFault> {
+        let plan = match &self.task.plan {
+            Some(plan) => plan.clone(),
+            None => planner::draw_startup(self.task.seed, self.choices(&Topology::default())),
         };
+        let faults = plan.at_startup().to_vec();
+        // The run may end before it has the rest of its plan.
+        self.shared.outcome.lock().plan = plan;
+        faults
+    }
+
+    fn choose_plan(&self, at_startup: Vec<PlannedFault>) -> Result<Plan, Verdict> {
+        let task = self.task;
+        let view = self.view();
+        let mut topology = Topology::of(&view, &self.scenario.checks(), &self.scenario.functions());
+        topology.has_later_checks = self.scenario.jobs.iter().any(|job| job.awaits_pods(&view));
+        for start in &task.profile.later_starts {
+            topology.expect(&start.pod);
+        }
+        // A Job that has finished may be deleted by now.
+        let first_starts = task.profile.first_starts.iter();
+        topology
+            .groups
+            .extend(first_starts.map(|start| start.pod.group.clone()));
         let plan = match &task.plan {
             Some(plan) => plan.clone(),
-            None => planner::draw(task.seed, choices),
+            None => planner::draw(task.seed, self.choices(&topology)).preceded_by(at_startup),
         };
         topology.check(&plan).map_err(|error| {
             let reason = format!("under seed {}, {error}", task.seed);
@@ -480,6 +516,8 @@ impl Run<'_> {
         outcome.timeline.nodes = recording.nodes;
         outcome.profile = recording.profile;
         outcome.exercised = recording.exercised;
+        outcome.hit = recording.hit;
+        outcome.timeline.exits = recording.exits;
         // An update to an image that the nodes lack is not a bug of the application.
         if matches!(verdict, Verdict::Failed(_))
             && let Some(image) = application::missing_image(&self.view())

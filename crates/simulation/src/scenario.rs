@@ -8,8 +8,10 @@ use std::time::Duration;
 use coracle_manifest::Manifest;
 use coracle_member::member_set::MemberSet;
 use coracle_member_handle::ClusterResult;
+use coracle_runtime::{FaultTarget, canonical_image_name};
 use futures_util::future::LocalBoxFuture;
 
+use crate::application::workload_target;
 use crate::disruption::Disruption;
 use crate::job::CheckJob;
 use crate::kind::FaultKind;
@@ -154,6 +156,22 @@ impl Scenario {
             driver,
             jobs,
         })
+    }
+
+    /// Returns the Jobs that are checks.
+    pub(crate) fn checks(&self) -> Vec<FaultTarget> {
+        self.jobs
+            .iter()
+            .filter_map(|job| workload_target(&job.key))
+            .collect()
+    }
+
+    /// Returns the canonical image names of the host's functions.
+    pub(crate) fn functions(&self) -> Vec<String> {
+        let images = self.driver.functions.iter();
+        images
+            .filter_map(|image| canonical_image_name(image).ok())
+            .collect()
     }
 
     /// Returns the length of the period in which faults begin. `checks_took` is how long the Jobs

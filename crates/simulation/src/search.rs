@@ -1,12 +1,13 @@
 //! The order of a simulation's runs: one without faults, then each seed, and after a failure the
 //! smaller plans and a replay.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::exact_duration;
+use coracle_runtime::FaultTarget;
 
 use crate::exercise::Exercise;
 use crate::plan::{Plan, PlannedFault};
@@ -39,11 +40,14 @@ pub fn simulate(
         scenario: &scenario,
         profile: Profile::default(),
     };
-    let fault_free = search.run_without_faults()?;
+    let mut fault_free = search.run_without_faults()?;
     search.window = scenario.window(fault_free.checks_took);
     search.profile.clone_from(&fault_free.profile);
+    for start in &search.profile.later_starts {
+        fault_free.topology.expect(&start.pod);
+    }
     search.check_faults_can_happen(&fault_free)?;
-    search.run_seeds()
+    search.run_seeds(fault_free.topology.groups)
 }
 
 struct Search<'a> {
@@ -106,11 +110,14 @@ impl Search<'_> {
                 "the checks are over after {}, before any fault could happen",
                 exact_duration(self.window)
             )
+        } else if planner::can_aim_at_startup(choices) {
+            return Ok(());
         } else if topology.pods.is_empty() {
             "no pod is running apart from those of the checks".to_owned()
         } else if planner::draw(1, choices) == Plan::default() {
             "no pod can suffer these faults: disk faults need a claim or an emptyDir volume, \
              pauses and clock skews need WebAssembly, torn appends and lost names need crashes, \
+             faults of stores need SQL or key-value calls, \
              and evictions, scaling and updates need a suitable workload"
                 .to_owned()
         } else {
@@ -119,7 +126,8 @@ impl Search<'_> {
         Err(SimulationError::tests_nothing(&reason))
     }
 
-    fn run_seeds(&mut self) -> Result<Summary, SimulationError> {
+    /// `spared` begins with all of the application's groups.
+    fn run_seeds(&mut self, mut spared: BTreeSet<FaultTarget>) -> Result<Summary, SimulationError> {
         let options = &self.scenario.options;
         let window = self.window;
         let profile = self.profile.clone();
@@ -136,7 +144,11 @@ impl Search<'_> {
         let mut last: Option<Outcome> = None;
         let mut situations = Situations::default();
         let mut exercised =
-            BTreeMap::from(Exercise::ALL.map(|exercise| (exercise, Occurrences::default())));
+            BTreeMap::from(Exercise::COMMON.map(|exercise| (exercise, Occurrences::default())));
+        if !profile.store_users.is_empty() {
+            exercised
+                .extend(Exercise::OF_STORES.map(|exercise| (exercise, Occurrences::default())));
+        }
         let mut has_faced_faults = false;
         let found = self.pool.find(&mut tasks, &mut |outcome, progress| {
             if !matches!(outcome.verdict, Verdict::Passed) {
@@ -151,6 +163,7 @@ impl Search<'_> {
                 occurrences.times += times;
                 occurrences.seeds += 1;
             }
+            spared.retain(|group| !outcome.hit.contains(group));
             progress.passed_seeds += 1;
             progress.faults += outcome.timeline.injected_faults();
             has_faced_faults |= self
@@ -174,11 +187,14 @@ impl Search<'_> {
             !last.plan.faults().is_empty()
         };
         if expects_faults && !has_faced_faults {
-            let is_conditional =
-                |planned: &PlannedFault| planned.trigger.is_some() || planned.if_busiest.is_some();
+            let is_conditional = |planned: &PlannedFault| {
+                planned.trigger.is_some()
+                    || planned.if_busiest.is_some()
+                    || planned.fault.names_workload()
+            };
             let reason = if last.plan.faults().iter().any(is_conditional) {
                 "no fault was injected while the checks ran; a fault is skipped if its calls \
-                 don't happen in time, or if its pod is not the busiest"
+                 don't happen in time, if its pod is not the busiest, or if its workload is idle"
             } else {
                 "the checks are over before the first fault"
             };
@@ -190,6 +206,7 @@ impl Search<'_> {
             progress: self.pool.progress.clone(),
             situations: situations.0,
             exercised,
+            spared,
             first_seed: options.first_seed,
             seed: last.seed,
             plan: last.plan,

@@ -1,13 +1,13 @@
-//! What happened in a run: the containers' trace, merged with the faults, messages and disk calls.
+//! What happened in a run: the containers' trace, merged with the faults, messages and calls.
 
 mod html;
 mod rows;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
-use coracle_runtime::activity::{DiskCall, Loss, Message};
+use coracle_runtime::activity::{DiskCall, Loss, Message, StoreCall};
 use coracle_runtime::{FaultTarget, WorkloadFault};
 use coracle_why::{has_go_panic, last_error, line, words_before_trap};
 
@@ -18,8 +18,8 @@ use crate::plan::Plan;
 use crate::problem::{Exit, Problem};
 use crate::report::Detail;
 
-/// How long after a disk fault an exit may still be the program's response to it. The time
-/// in which the program is paused does not count.
+/// How long after a disk fault or a failed call an exit may still be the program's response to it.
+/// The time in which the program is paused does not count.
 const DISK_FAULT_GRACE: Duration = Duration::from_secs(5);
 /// The exit code of a guest that has trapped: 128 plus `SIGABRT`.
 const TRAPPED: i32 = 134;
@@ -37,6 +37,16 @@ pub(crate) struct Timeline {
     pub(crate) dropped_observations: u64,
     /// The latest node of each pod.
     pub(crate) nodes: BTreeMap<FaultTarget, String>,
+    pub(crate) exits: ExitCauses,
+}
+
+/// What the trace does not say about its exits, each of which goes by the number of its entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ExitCauses {
+    /// The exits with 0 that nobody asked for, and after which the container was restarted.
+    pub(crate) quits: BTreeSet<u64>,
+    /// When a disk or a store had last failed the program.
+    pub(crate) failed_calls: BTreeMap<u64, Duration>,
 }
 
 /// The injection or the healing of a fault.
@@ -68,6 +78,7 @@ pub(crate) struct Observation {
 pub(crate) enum Observed {
     Placed { pod: FaultTarget, node: String },
     Disk(DiskCall),
+    Store(StoreCall),
     Loss { target: FaultTarget, loss: Loss },
     Message(Message),
 }
@@ -154,9 +165,16 @@ impl Timeline {
                 cause: printed.unwrap_or_else(|| message.clone()),
             });
         }
-        let code = own_failure(entry)?;
-        // Exiting is a correct response to a disk that fails.
-        if self.has_disk_fault(entry, plan, topology) && self.is_deliberate(index) {
+        let number = self.trace.dropped + index as u64;
+        let has_quit = self.exits.quits.contains(&number);
+        let code = if has_quit { 0 } else { own_failure(entry)? };
+        let follows_failed_call = self.exits.failed_calls.get(&number).is_some_and(|failed| {
+            let failed = failed.saturating_sub(self.origin);
+            entry.time <= self.origin + end_of_grace(failed, &pod_of(entry), plan, topology)
+        });
+        // Exiting is a correct response to a disk or a store that fails.
+        let has_reason = follows_failed_call || self.has_disk_fault(entry, plan, topology);
+        if has_reason && self.is_deliberate(index) {
             return None;
         }
         let exit = Exit {
@@ -165,7 +183,11 @@ impl Timeline {
             code,
             last_words: self.last_words(index, code),
         };
-        Some(Problem::Crashed { exit })
+        Some(if has_quit {
+            Problem::Quit { exit }
+        } else {
+            Problem::Crashed { exit }
+        })
     }
 
     /// Returns whether the program chose the exit at `index`, as opposed to a panic or a limit.
@@ -192,7 +214,9 @@ impl Timeline {
             };
             let end = end_of_grace(planned.end(), &pod, plan, topology);
             let period = self.origin + planned.at..=self.origin + end;
-            period.contains(&entry.time) && topology.may_affect(target, &pod)
+            !planned.is_at_startup
+                && period.contains(&entry.time)
+                && topology.may_affect(target, &pod)
         })
     }
 
@@ -436,6 +460,23 @@ pub(crate) mod tests {
         );
         let text = timeline.text(Detail::Everything);
         assert!(text.ends_with("> exited with 3 (Error)"), "{text}");
+    }
+
+    #[test]
+    fn a_failed_call_excuses_an_exit_for_five_seconds_but_no_trap() {
+        let is_crash = |exit| {
+            let mut timeline = timeline("no faults", vec![exit]);
+            timeline
+                .exits
+                .failed_calls
+                .insert(0, Duration::from_secs(2));
+            timeline
+                .first_crash(&Plan::default(), &Topology::example())
+                .is_some()
+        };
+        assert!(!is_crash(exited(7_000, "db-0", 1)));
+        assert!(is_crash(exited(7_001, "db-0", 1)));
+        assert!(is_crash(exited(2_000, "db-0", TRAPPED)));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use coracle_runtime::FaultTarget;
 use crate::plan::PlanError;
 
 /// How long a fault waits for its trigger. A run cannot end before that.
-pub(crate) const TRIGGER_WAIT: Duration = Duration::from_secs(5);
+const TRIGGER_WAIT: Duration = Duration::from_secs(5);
 
 /// Something that a pod does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,6 +34,14 @@ pub(crate) enum Call {
     Delivery,
     /// A message arrives at the pod.
     Receipt,
+    /// It has made an SQL or key-value call, which has not reached the store yet.
+    StoreStart,
+    /// The store has answered, and the program does not know yet.
+    StoreEnd,
+    /// The same two moments of a `COMMIT`, or of a write outside a transaction.
+    CommitStart,
+    CommitEnd,
+    StoreError,
 }
 
 impl Call {
@@ -51,6 +59,11 @@ impl Call {
         Self::Send,
         Self::Delivery,
         Self::Receipt,
+        Self::StoreStart,
+        Self::StoreEnd,
+        Self::CommitStart,
+        Self::CommitEnd,
+        Self::StoreError,
     ];
 
     fn name(self) -> &'static str {
@@ -68,6 +81,11 @@ impl Call {
             Self::Send => "send",
             Self::Delivery => "delivery",
             Self::Receipt => "receipt",
+            Self::StoreStart => "store-start",
+            Self::StoreEnd => "store-end",
+            Self::CommitStart => "commit-start",
+            Self::CommitEnd => "commit-end",
+            Self::StoreError => "store-error",
         }
     }
 
@@ -76,11 +94,23 @@ impl Call {
         names.join(", ")
     }
 
-    pub(crate) fn is_on_disk(self) -> bool {
-        !matches!(
+    pub(crate) fn is_on_store(self) -> bool {
+        matches!(
             self,
-            Self::Start | Self::Line | Self::Send | Self::Delivery | Self::Receipt
+            Self::StoreStart
+                | Self::StoreEnd
+                | Self::CommitStart
+                | Self::CommitEnd
+                | Self::StoreError
         )
+    }
+
+    pub(crate) fn is_on_disk(self) -> bool {
+        !self.is_on_store()
+            && !matches!(
+                self,
+                Self::Start | Self::Line | Self::Send | Self::Delivery | Self::Receipt
+            )
     }
 }
 
@@ -95,7 +125,8 @@ pub(crate) struct Step {
 /// The calls that a fault waits for, one after another.
 ///
 /// Parse it from words. `start 1, sync-end 2 of db-0` is the end of the second sync after the next
-/// start of that pod. `docs/reference/simulation.md` lists the calls.
+/// start of that pod. `docs/reference/simulation.md` lists the calls. For a workload, each pod
+/// counts its own calls, and the first to make them all fires the trigger.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Trigger {
     pub(crate) pod: FaultTarget,
@@ -103,11 +134,27 @@ pub struct Trigger {
 }
 
 impl Trigger {
-    /// Counts a call. Returns whether nothing is left to wait for.
-    pub(crate) fn advance(&mut self, pod: &FaultTarget, call: Call) -> bool {
+    /// Returns how long it waits if it is armed at `at`, and faults begin within `window`.
+    pub(crate) fn wait(&self, at: Duration, window: Duration) -> Duration {
+        // The next pod of a CronJob or a rollout may be minutes away.
+        if self.pod.workload_name().is_some() && self.steps[0].call == Call::Start {
+            return window.saturating_sub(at).max(TRIGGER_WAIT);
+        }
+        TRIGGER_WAIT
+    }
+
+    /// Returns the trigger for the same calls of this pod.
+    pub(crate) fn of_pod(&self, pod: &FaultTarget) -> Self {
+        Self {
+            pod: pod.clone(),
+            steps: self.steps.clone(),
+        }
+    }
+
+    /// Counts a call of its pod. Returns whether nothing is left to wait for.
+    pub(crate) fn advance(&mut self, call: Call) -> bool {
         if let Some(step) = self.steps.first_mut()
             && step.call == call
-            && self.pod == *pod
         {
             step.count -= 1;
             if step.count == 0 {
@@ -155,11 +202,9 @@ mod tests {
     #[test]
     fn a_trigger_counts_the_calls_of_its_pod_one_step_after_another() {
         let mut trigger: Trigger = "start 1, write 2 of a".parse().unwrap();
-        let mut fires = |pod: &str, call| trigger.advance(&FaultTarget::pod(pod), call);
-        assert!(!fires("a", Call::Write));
-        assert!(!fires("a", Call::Start));
-        assert!(!fires("a", Call::Write));
-        assert!(!fires("b", Call::Write));
-        assert!(fires("a", Call::Write));
+        assert!(!trigger.advance(Call::Write));
+        assert!(!trigger.advance(Call::Start));
+        assert!(!trigger.advance(Call::Write));
+        assert!(trigger.advance(Call::Write));
     }
 }

@@ -1,22 +1,29 @@
 //! Follows what the pods do during a run. It fires triggers, counts what the faults have caused,
-//! and keeps the messages and disk calls for the timeline.
+//! and keeps the messages and calls for the timeline.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_member::member_set::MemberSet;
-use coracle_runtime::activity::{Activity, DiskCall, DiskOperation, Message, Traced, Transport};
-use coracle_runtime::{Exit, FaultTarget, WorkloadFault};
+use coracle_runtime::activity::{
+    Activity, DiskCall, DiskOperation, Message, StoreCall, StoreOutcome, Traced, Transport,
+};
+use coracle_runtime::{Exit, FaultTarget, StoreMishap, WorkloadFault};
 use parking_lot::Mutex;
+use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
+use crate::application::PlacedPod;
 use crate::disruption::Disruption;
 use crate::exercise::Exercise;
-use crate::timeline::{Moment, Observation, Observed};
-use crate::trigger::{Call, TRIGGER_WAIT, Trigger};
+use crate::roster::{Roster, Start};
+use crate::scenario::Scenario;
+use crate::timeline::{ExitCauses, Moment, Observation, Observed};
+use crate::trigger::{Call, Trigger};
 
-/// The maximum number of messages and disk calls that a run keeps. They take about 30 MiB.
+/// The maximum number of messages and calls that a run keeps. They take about 30 MiB.
 const OBSERVATIONS_MAX: usize = 100_000;
 /// The number of messages that decide which pod is busiest: a few rounds of heartbeats.
 const RECENT_MESSAGES: usize = 16;
@@ -28,6 +35,14 @@ pub(crate) struct Profile {
     pub(crate) transports: BTreeSet<Transport>,
     /// Whether its pods send each other messages.
     pub(crate) has_peers: bool,
+    /// The groups whose pods make SQL or key-value calls.
+    pub(crate) store_users: BTreeSet<FaultTarget>,
+    /// The groups whose pods sync a replicated claim.
+    pub(crate) replicating: BTreeSet<FaultTarget>,
+    /// What its pods do before time zero.
+    pub(crate) first_starts: Vec<Start>,
+    /// What the pods do that its workloads start after time zero.
+    pub(crate) later_starts: Vec<Start>,
 }
 
 #[derive(Default)]
@@ -39,12 +54,18 @@ pub(crate) struct Recording {
     pub(crate) nodes: BTreeMap<FaultTarget, String>,
     pub(crate) exercised: BTreeMap<Exercise, u64>,
     pub(crate) profile: Profile,
+    pub(crate) exits: ExitCauses,
+    /// The groups that a fault has applied to.
+    pub(crate) hit: BTreeSet<FaultTarget>,
 }
 
 pub(crate) struct Watcher {
     began: Instant,
     state: Mutex<State>,
     failures: Notify,
+    starts_and_exits: Notify,
+    /// The canonical image names of the host's functions.
+    functions: Vec<String>,
 }
 
 #[derive(Default)]
@@ -52,8 +73,15 @@ struct State {
     recording: Recording,
     latest: Moment,
     armed: Vec<Armed>,
-    /// The pods of the checks, or `None` before time zero.
-    checks: Option<Vec<FaultTarget>>,
+    roster: Roster,
+    /// The Jobs that are checks.
+    checks: Vec<FaultTarget>,
+    is_past_time_zero: bool,
+    has_had_fault: bool,
+    /// The number of SQL and key-value calls that each pod waits for.
+    store_calls: BTreeMap<FaultTarget, usize>,
+    /// When a disk or a store has last failed each pod, since its latest start.
+    failed_calls: BTreeMap<FaultTarget, Duration>,
     syncing: BTreeSet<FaultTarget>,
     /// The pods that have not started since an injected crash.
     crashed: BTreeSet<FaultTarget>,
@@ -61,19 +89,26 @@ struct State {
 
 struct Armed {
     trigger: Trigger,
-    fire: oneshot::Sender<()>,
+    /// The calls that are left for each pod.
+    progress: BTreeMap<FaultTarget, Trigger>,
+    fire: oneshot::Sender<FaultTarget>,
 }
 
 impl Watcher {
     /// Watches a cluster whose trace counts its times from `began`.
-    pub(crate) fn start(cluster: &MemberSet, began: Instant) -> Arc<Self> {
+    pub(crate) fn start(cluster: &MemberSet, scenario: &Scenario, began: Instant) -> Arc<Self> {
         let trace = cluster.process.logs.trace();
-        let mut state = State::default();
+        let mut state = State {
+            checks: scenario.checks(),
+            ..State::default()
+        };
         state.latest.entries_before = trace.dropped + trace.entries.len() as u64;
         let watcher = Arc::new(Self {
             began,
             state: Mutex::new(state),
             failures: Notify::new(),
+            starts_and_exits: Notify::new(),
+            functions: scenario.functions(),
         });
         let observer = Arc::clone(&watcher);
         let feed = &cluster.process.activity;
@@ -81,20 +116,44 @@ impl Watcher {
         watcher
     }
 
-    /// Adds the calls of all pods but these to the profile from now on.
-    pub(crate) fn begin_profile(&self, checks: Vec<FaultTarget>) {
-        self.state.lock().checks = Some(checks);
+    /// Marks time zero.
+    pub(crate) fn begin_profile(&self) {
+        let mut state = self.state.lock();
+        state.is_past_time_zero = true;
+        state.recording.profile.first_starts = state.take_starts();
     }
 
-    /// Waits for a trigger, and returns whether it has fired in time. No virtual time passes
-    /// between its last call and the return.
-    pub(crate) async fn wait_for(&self, trigger: Trigger) -> bool {
+    /// Waits for a trigger, and returns the pod that has fired it. No virtual time passes between
+    /// its last call and the return.
+    pub(crate) async fn wait_for(&self, trigger: Trigger) -> Option<FaultTarget> {
         let (fire, fired) = oneshot::channel();
-        self.state.lock().armed.push(Armed { trigger, fire });
-        timeout(TRIGGER_WAIT, fired).await.is_ok()
+        self.state.lock().armed.push(Armed {
+            trigger,
+            progress: BTreeMap::new(),
+            fire,
+        });
+        fired.await.ok()
     }
 
-    /// Waits until a container has trapped or exited with an error since the previous wait.
+    /// Makes the faults that wait for a trigger give up.
+    pub(crate) fn disarm(&self) {
+        self.state.lock().armed.clear();
+    }
+
+    /// Completes when a container has started or exited since this call.
+    pub(crate) fn next_start_or_exit(&self) -> Notified<'_> {
+        self.starts_and_exits.notified()
+    }
+
+    pub(crate) fn with_roster<T>(&self, look: impl FnOnce(&Roster) -> T) -> T {
+        look(&self.state.lock().roster)
+    }
+
+    pub(crate) fn exits(&self) -> ExitCauses {
+        self.state.lock().recording.exits.clone()
+    }
+
+    /// Waits until a container may have failed by itself since the previous wait.
     pub(crate) async fn next_failure(&self) {
         self.failures.notified().await;
     }
@@ -125,12 +184,21 @@ impl Watcher {
         *latest
     }
 
-    /// Takes note of a fault that is about to be injected.
-    pub(crate) fn note(&self, fault: &Disruption) {
+    /// Takes note of a fault that is about to be injected, and of the workloads that it changes.
+    pub(crate) fn note(&self, fault: &Disruption, changed: Vec<FaultTarget>) {
+        let mut state = self.state.lock();
+        state.has_had_fault = true;
+        let groups = state.roster.groups_under(fault);
+        state
+            .recording
+            .hit
+            .extend(groups.into_iter().chain(changed));
         let Disruption::Fault(WorkloadFault::Crash(target)) = fault else {
             return;
         };
-        let mut state = self.state.lock();
+        if matches!(target, FaultTarget::Node(_)) {
+            state.roster.lose_node(target);
+        }
         let placed = state.recording.nodes.iter();
         let hit =
             placed.filter(|(pod, node)| *pod == target || FaultTarget::node(*node) == *target);
@@ -139,29 +207,70 @@ impl Watcher {
             if state.syncing.remove(&pod) {
                 state.count(Exercise::CrashDuringSync);
             }
+            if state
+                .store_calls
+                .remove(&pod)
+                .is_some_and(|calls| calls > 0)
+            {
+                state.count(Exercise::CrashDuringStoreCall);
+            }
             state.crashed.insert(pod);
         }
     }
 
     pub(crate) fn take(&self) -> Recording {
-        std::mem::take(&mut self.state.lock().recording)
+        let mut state = self.state.lock();
+        let mut later = state.take_starts();
+        // A pod without a workload may have another name under each seed.
+        later.retain(|start| start.pod.group.workload_name().is_some());
+        state.recording.profile.later_starts = later;
+        std::mem::take(&mut state.recording)
     }
 
     fn observe(&self, activity: Activity) {
         let moment = self.now();
         let mut state = self.state.lock();
         match activity {
-            Activity::Placed { pod, node } => {
+            Activity::Placed { pod, node, lineage } => {
+                if let Some(placed) = PlacedPod::of(&lineage, &self.functions) {
+                    state.roster.add(placed);
+                }
                 state.recording.nodes.insert(pod.clone(), node.clone());
                 state.keep(moment, Observed::Placed { pod, node });
             }
             Activity::Traced { pod, entry } => {
                 state.add_entry(&pod, entry);
+                if matches!(entry, Traced::Start | Traced::Exit { .. }) {
+                    self.starts_and_exits.notify_waiters();
+                }
                 if is_failure(entry) {
                     self.failures.notify_one();
                 }
             }
-            Activity::Syncing { pod } => {
+            Activity::Quit { entry } => {
+                state.recording.exits.quits.insert(entry);
+                self.failures.notify_one();
+            }
+            Activity::StoreCalled { pod, is_commit } => {
+                let group = state.group_of(&pod).cloned();
+                state.recording.profile.store_users.extend(group);
+                state.add_call(&pod, Call::StoreStart);
+                if is_commit {
+                    state.add_call(&pod, Call::CommitStart);
+                }
+                *state.store_calls.entry(pod).or_default() += 1;
+            }
+            Activity::Store(call) => {
+                state.add_store_call(&call);
+                state.keep(moment, Observed::Store(call));
+            }
+            Activity::StoreReturned { pod } => {
+                let calls = state.store_calls.entry(pod).or_default();
+                *calls = calls.saturating_sub(1);
+            }
+            Activity::Syncing { pod, is_replicated } => {
+                let group = state.group_of(&pod).filter(|_| is_replicated).cloned();
+                state.recording.profile.replicating.extend(group);
                 state.add_call(&pod, Call::SyncStart);
                 state.syncing.insert(pod);
             }
@@ -194,9 +303,19 @@ fn is_failure(entry: Traced) -> bool {
 impl State {
     /// Returns `false` for a check, and for all pods before time zero.
     fn is_application(&self, pod: &FaultTarget) -> bool {
-        self.checks
-            .as_ref()
-            .is_some_and(|checks| !checks.contains(pod))
+        self.is_past_time_zero && self.group_of(pod).is_some()
+    }
+
+    /// Returns `None` for a check.
+    fn group_of(&self, pod: &FaultTarget) -> Option<&FaultTarget> {
+        let group = &self.roster.pod(pod)?.group;
+        (!self.checks.contains(group)).then_some(group)
+    }
+
+    fn take_starts(&mut self) -> Vec<Start> {
+        let mut starts = self.roster.take_starts();
+        starts.retain(|start| !self.checks.contains(&start.pod.group));
+        starts
     }
 
     fn is_internal(&self, message: &Message) -> bool {
@@ -223,24 +342,48 @@ impl State {
         if self.is_application(pod) {
             self.recording.profile.calls.insert(call);
         }
-        let is_due = |armed: &mut Armed| armed.trigger.advance(pod, call);
+        self.roster.add_call(pod, call);
+        // Without faults, such an error is the program's own, such as an exceeded quota.
+        if self.has_had_fault && matches!(call, Call::DiskError | Call::StoreError) {
+            self.failed_calls.insert(pod.clone(), self.latest.time);
+        }
+        self.armed.retain(|armed| !armed.fire.is_closed());
+        let is_due = |armed: &mut Armed| {
+            if !self.roster.covers(&armed.trigger.pod, pod) {
+                return false;
+            }
+            let left = armed.progress.entry(pod.clone());
+            left.or_insert_with(|| armed.trigger.of_pod(pod))
+                .advance(call)
+        };
         for armed in self.armed.extract_if(.., is_due) {
-            // The fault may have given up waiting.
-            let _ = armed.fire.send(());
+            let _ = armed.fire.send(pod.clone());
         }
     }
 
     fn add_entry(&mut self, pod: &FaultTarget, entry: Traced) {
+        let number = self.latest.entries_before;
         self.latest.entries_before += 1;
         match entry {
             Traced::Start => {
                 if self.crashed.remove(pod) {
                     self.count(Exercise::Recovery);
                 }
+                self.failed_calls.remove(pod);
                 self.add_call(pod, Call::Start);
             }
             Traced::Line => self.add_call(pod, Call::Line),
-            Traced::Exit { .. } => {
+            Traced::Exit { code } => {
+                self.roster.add_exit(pod, code);
+                if let Some(failed) = self.failed_calls.get(pod) {
+                    // A batch may do the rest of its work before it asks for a retry.
+                    let is_batch = self
+                        .roster
+                        .pod(pod)
+                        .is_some_and(|pod| pod.retries.is_some());
+                    let time = if is_batch { self.latest.time } else { *failed };
+                    self.recording.exits.failed_calls.insert(number, time);
+                }
                 self.syncing.remove(pod);
             }
             Traced::Trap => {}
@@ -262,8 +405,36 @@ impl State {
             DiskOperation::Rename { .. } => Call::Rename,
             DiskOperation::Remove => Call::Remove,
             DiskOperation::Sync => Call::SyncEnd,
+            DiskOperation::Access => return,
         };
         self.add_call(&disk.pod, call);
+    }
+
+    fn add_store_call(&mut self, call: &StoreCall) {
+        let pod = &call.pod;
+        match call.outcome {
+            StoreOutcome::Succeeded(_) | StoreOutcome::Rejected(_) => {
+                self.add_call(pod, Call::StoreEnd);
+                if call.is_commit {
+                    self.add_call(pod, Call::CommitEnd);
+                }
+            }
+            StoreOutcome::Failed(_) => {
+                self.count(Exercise::StoreError);
+                if call.is_commit && call.mishap == Some(StoreMishap::LostReply) {
+                    self.count(Exercise::LostCommitReply);
+                }
+                self.add_call(pod, Call::StoreError);
+            }
+            StoreOutcome::Canceled => {}
+        }
+        if !call.delay.is_zero() {
+            self.count(Exercise::SlowStoreCall);
+            // The program cannot respond to an error while a slow call holds it up.
+            if let Some(failed) = self.failed_calls.get_mut(pod) {
+                *failed += call.delay;
+            }
+        }
     }
 
     fn add_message(&mut self, message: &Message) {

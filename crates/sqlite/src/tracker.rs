@@ -101,6 +101,20 @@ impl Tracker {
         self.state != State::Autocommit
     }
 
+    /// Returns whether a statement would commit a change now. It may err both ways, so it serves
+    /// only to aim faults.
+    pub(crate) fn would_commit(&self, sql: &str) -> bool {
+        let call = Call {
+            control: Control::of(sql),
+            in_transaction: self.in_transaction(),
+        };
+        let first = sql.split_whitespace().next().unwrap_or_default();
+        let is_query = ["SELECT", "PRAGMA"]
+            .iter()
+            .any(|word| first.eq_ignore_ascii_case(word));
+        call.may_commit() && !is_query
+    }
+
     pub(crate) fn begin(&mut self, control: Control) -> Step {
         if let State::RolledBack(reason) = &self.state {
             // A new session has no transaction, so it would commit the rest of the lost one

@@ -73,6 +73,55 @@ fn a_pod_recovers_from_ten_crashes_in_three_seconds_and_the_timeline_has_their_l
     }
 }
 
+#[test]
+fn the_calls_to_a_replicated_claim_are_aimed_at_shown_and_counted() {
+    let manifest = DATABASE.replace("{accessModes", "{storageClassName: replicated, accessModes");
+    let cluster = Cluster::builder().members(1).image("db:1", guest(APPENDS));
+    let plan = "fail 100% of the syncs of db-0 at 0s on write 2 of db-0 for 20ms
+        delay the stores of db-0 by up to 1h at 3s for 1s
+        crash db-0 at 5s";
+    let simulation = Simulation::new(cluster, manifest)
+        .allow_crashes()
+        .check_after("ready", async |_| Ok(()))
+        .duration(Duration::from_secs(1));
+    let summary = simulation
+        .seed(1)
+        .plan(plan.parse().unwrap())
+        .run()
+        .unwrap();
+    let timeline = summary.last_run(Detail::Everything);
+    assert!(timeline.contains("> sync f: failed"), "{timeline}");
+    assert!(summary.exercised()[&Exercise::DiskError].times > 0);
+    assert_eq!(summary.exercised()[&Exercise::CrashDuringSync].times, 1);
+}
+
+#[test]
+fn a_failed_open_after_the_failover_of_a_replicated_claim_is_shown_and_counted() {
+    let manifest = DATABASE.replace("{accessModes", "{storageClassName: replicated, accessModes");
+    let on_second_node =
+        "affinity: {nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: [
+        {weight: 100, preference: {matchExpressions: [
+          {key: kubernetes.io/hostname, operator: In, values: [coracle-2]}]}}]}}
+      containers:";
+    let manifest = manifest.replace("containers:", on_second_node);
+    // The guest almost always sleeps, so the first call that fails is an `open`.
+    let rarely_appends = guest(&APPENDS.replace("100", "2000"));
+    let cluster = Cluster::builder().members(3).image("db:1", rarely_appends);
+    let plan = "partition node/coracle-2 from all others at 0s for 15s";
+    let simulation = Simulation::new(cluster, manifest)
+        .allow_crashes()
+        .check_after("ready", async |_| Ok(()))
+        .duration(Duration::from_secs(1));
+    let summary = simulation
+        .seed(1)
+        .plan(plan.parse().unwrap())
+        .run()
+        .unwrap();
+    let timeline = summary.last_run(Detail::Everything);
+    assert!(timeline.contains("> access f: failed"), "{timeline}");
+    assert!(summary.exercised()[&Exercise::DiskError].times > 0);
+}
+
 async fn address(cluster: &Cluster) -> Option<String> {
     let pods = pods(cluster).await;
     pods.first()?["status"]["podIP"].as_str().map(str::to_owned)

@@ -37,8 +37,8 @@ pub(crate) struct Simulate {
     /// Run only this seed, to replay it
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "first_seed", "time_budget"])]
     pub(crate) seed: Option<u64>,
-    /// Print the whole timeline of faults, logs, messages and disk calls: of the seed that fails,
-    /// or else of the last one
+    /// Print the whole timeline of faults, logs, messages, disk calls and store calls: of the seed
+    /// that fails, or else of the last one
     #[arg(long)]
     pub(crate) logs: bool,
     /// If a seed fails, draw its run in this HTML file, or on stdout with -
@@ -47,7 +47,7 @@ pub(crate) struct Simulate {
     /// The kinds of faults, separated by commas, or `none`. Defaults to all: partition, latency,
     /// datagram-loss, datagram-duplication, datagram-reordering, reset, silence, crash, pause,
     /// clock-skew, disk-errors, disk-full, sync-errors, short-writes, torn-appends, lost-names,
-    /// split-segments, eviction, scaling, update
+    /// split-segments, eviction, scaling, update, store-errors, lost-replies, store-latency
     #[arg(long, value_name = "KINDS", value_parser = kinds)]
     pub(crate) faults: Option<Kinds>,
     /// Inject exactly these faults, written as in a report: "crash db-0 at 1s; pause db-1 at 2s for

@@ -36,8 +36,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails without [`crate::ClusterClock::Virtual`], if the fault is invalid, if it names a node
-    /// that is missing or fake, or if 4,096 faults are active.
+    /// Fails without [`crate::ClusterClock::Virtual`], if the fault is invalid, if it names a
+    /// workload or a node that is missing or fake, or if 4,096 faults are active.
     pub async fn inject(&self, fault: WorkloadFault) -> ClusterResult<FaultId> {
         self.members.inject(fault).await
     }

@@ -94,7 +94,8 @@ impl Simulation {
     /// after the faults. The simulation then needs another check.
     ///
     /// This is for programs that exit on purpose. Even without it, an exit does not count if an
-    /// injected crash or the node has caused it, or if it is an error exit during a disk fault.
+    /// injected crash or the node has caused it, or if it is the response to a disk or a store
+    /// that fails.
     pub fn allow_crashes(mut self) -> Self {
         self.options.checks_crashes = false;
         self

@@ -1,18 +1,25 @@
-//! The faults of virtual disks. A cluster without a real node has no such disks, and no guests that
-//! a fault could affect.
+//! The faults of virtual disks and of stores. A cluster without a real node has no such disks, and
+//! no guests that a fault could affect.
 
 use coracle_runtime::{FaultId, FaultTarget, WorkloadFault};
 
 use super::MemberSet;
 
 impl MemberSet {
-    pub(crate) fn inject_on_disk(&self, id: FaultId, fault: &WorkloadFault) {
+    /// Disks and stores each pick the faults that concern them. Replicated claims have both kinds.
+    pub(crate) fn inject_on_storage(&self, id: FaultId, fault: &WorkloadFault) {
+        if let Some(stores) = &self.process.store_faults {
+            stores.inject(id, fault.clone());
+        }
         if let Some(disks) = &self.process.virtual_disks {
             disks.inject(id, fault.clone());
         }
     }
 
-    pub(crate) fn heal_on_disk(&self, id: FaultId) {
+    pub(crate) fn heal_on_storage(&self, id: FaultId) {
+        if let Some(stores) = &self.process.store_faults {
+            stores.heal(id);
+        }
         if let Some(disks) = &self.process.virtual_disks {
             disks.heal(id);
         }

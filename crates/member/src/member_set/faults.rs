@@ -7,7 +7,7 @@ use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_network::dialer::is_fake;
 use coracle_network::faults::{NetworkFaults, link_of};
 use coracle_raft::MemberId;
-use coracle_runtime::{FaultId, FaultTarget, Link, WorkloadFault};
+use coracle_runtime::{FaultId, FaultScope, FaultTarget, Link, WorkloadFault};
 
 use super::MemberSet;
 
@@ -45,6 +45,12 @@ impl MemberSet {
         let network = self.faulty_network()?;
         let validated = fault.validate();
         validated.map_err(|error| invalid(error.to_string()))?;
+        let targets = FaultScope::of(&fault).targets();
+        if let Some(workload) = targets.into_iter().find_map(FaultTarget::workload_name) {
+            return Err(invalid(format!(
+                "name a pod instead of {workload}; only a simulation picks the pods of a workload"
+            )));
+        }
         if let Some(link) = link_of(&fault) {
             self.check_link(link)?;
         }

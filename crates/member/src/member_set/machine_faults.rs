@@ -1,5 +1,5 @@
 //! Injects and heals the faults of machines: crashes, pauses and clock skews. The faults of their
-//! disks pass through here too.
+//! disks and stores pass through here too.
 //!
 //! A pause or a skew is only recorded. The members' tasks and the guests consult that record.
 
@@ -54,13 +54,14 @@ impl MemberSet {
                 self.wake_members_after(fault);
             }
             _ => {
-                let FaultScope::Disk(target) = FaultScope::of(fault) else {
+                let (FaultScope::Disk(target) | FaultScope::Store(target)) = FaultScope::of(fault)
+                else {
                     unreachable!("{fault:?} is a network fault");
                 };
                 if let FaultTarget::Node(node) = target {
                     self.member_of_node(node)?;
                 }
-                self.inject_on_disk(id, fault);
+                self.inject_on_storage(id, fault);
             }
         }
         Ok(())
@@ -81,7 +82,13 @@ impl MemberSet {
                 let member = self.member_of_node(node)?;
                 let _ = self.reboot(member).await;
             }
-            _ if matches!(FaultScope::of(fault), FaultScope::Disk(_)) => self.heal_on_disk(id),
+            _ if matches!(
+                FaultScope::of(fault),
+                FaultScope::Disk(_) | FaultScope::Store(_)
+            ) =>
+            {
+                self.heal_on_storage(id);
+            }
             _ => {}
         }
         Ok(())

@@ -169,6 +169,7 @@ pub(super) async fn join(
         databases: api.databases.host(),
         data_plane: Arc::downgrade(&api.data_plane),
         machine_faults: Arc::clone(&process.nodes.machine_faults),
+        store_faults: process.store_faults.clone(),
         functions: OnceLock::new(),
     });
     let data_dir = directory.as_ref().map(DataDirectory::path);

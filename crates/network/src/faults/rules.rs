@@ -13,7 +13,7 @@ use coracle_runtime::{FaultId, FaultScope, FaultTarget, Link, WorkloadFault};
 pub fn link_of(fault: &WorkloadFault) -> Option<&Link> {
     match FaultScope::of(fault) {
         FaultScope::Network(link) => Some(link),
-        FaultScope::Machine(_) | FaultScope::Disk(_) => None,
+        FaultScope::Machine(_) | FaultScope::Disk(_) | FaultScope::Store(_) => None,
     }
 }
 

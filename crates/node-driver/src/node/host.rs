@@ -17,7 +17,8 @@ use coracle_runtime::{
 use coracle_runtime_function::FunctionRuntime;
 use tokio::sync::mpsc;
 
-use super::{MachineFaults, NodeMessage};
+use super::store_faults::NodeStores;
+use super::{MachineFaults, NodeMessage, StoreFaults};
 use crate::key_values::pods::Pods;
 use crate::logs::LogStore;
 use crate::trace::TraceKind;
@@ -36,11 +37,44 @@ pub struct Host {
     pub databases: Result<Arc<dyn DatabaseHost>, DatabaseError>,
     pub data_plane: Weak<DataPlane>,
     pub machine_faults: Arc<MachineFaults>,
+    /// `None` unless time is virtual.
+    pub store_faults: Option<Arc<StoreFaults>>,
     /// The runtime of the host's functions, if the node has any.
     pub functions: OnceLock<Weak<FunctionRuntime>>,
 }
 
 impl Host {
+    fn faulty_stores(&self) -> Option<NodeStores> {
+        Some(NodeStores {
+            faults: self.store_faults.clone()?,
+            node: self.node.clone(),
+            data_plane: Weak::clone(&self.data_plane),
+        })
+    }
+
+    fn answer(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
+        let store = Arc::clone(&self.key_values);
+        let from = from.clone();
+        let bucket = bucket.to_owned();
+        let plane = self.data_plane();
+        let messages = self.messages.clone();
+        let node = self.node.clone();
+        Box::pin(async move {
+            let warn = |message| {
+                let event = RuntimeEvent::KeyValueFailed {
+                    pod: from.clone(),
+                    message,
+                };
+                let _ = messages.send(NodeMessage::agent(
+                    node.as_str(),
+                    coracle_node::Input::Runtime(event),
+                ));
+            };
+            let plane = plane.map_err(|error| KeyValueError::Other(error.message))?;
+            store.answer(&plane, &from, &bucket, &call, warn).await
+        })
+    }
+
     fn data_plane(&self) -> Result<Arc<DataPlane>, OpenError> {
         self.data_plane
             .upgrade()
@@ -176,30 +210,20 @@ impl RuntimeHost for Host {
     fn network_lost(&self, _pod: &Uid) {}
 
     fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
-        let store = Arc::clone(&self.key_values);
-        let from = from.clone();
-        let bucket = bucket.to_owned();
-        let plane = self.data_plane();
-        let messages = self.messages.clone();
-        let node = self.node.clone();
-        Box::pin(async move {
-            let warn = |message| {
-                let event = RuntimeEvent::KeyValueFailed {
-                    pod: from.clone(),
-                    message,
-                };
-                let _ = messages.send(NodeMessage::agent(
-                    node.as_str(),
-                    coracle_node::Input::Runtime(event),
-                ));
-            };
-            let plane = plane.map_err(|error| KeyValueError::Other(error.message))?;
-            store.answer(&plane, &from, &bucket, &call, warn).await
-        })
+        match self.faulty_stores().and_then(|stores| stores.caller(from)) {
+            Some(caller) => {
+                caller.key_value(bucket, &call, self.answer(from, bucket, call.clone()))
+            }
+            None => self.answer(from, bucket, call),
+        }
     }
 
     fn databases(&self) -> Result<Arc<dyn DatabaseHost>, DatabaseError> {
-        self.databases.clone()
+        let databases = self.databases.clone()?;
+        Ok(match self.faulty_stores() {
+            Some(stores) => stores.databases(databases),
+            None => databases,
+        })
     }
 
     fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), RuntimeError> {

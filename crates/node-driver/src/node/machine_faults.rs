@@ -94,9 +94,9 @@ impl MachineFaults {
 }
 
 /// Returns whether a fault's target is this node or this pod.
-fn covers(target: &FaultTarget, node: &str, pod: Option<&FaultTarget>) -> bool {
+pub(super) fn covers(target: &FaultTarget, node: &str, pod: Option<&FaultTarget>) -> bool {
     match target {
         FaultTarget::Node(name) => name == node,
-        FaultTarget::Pod { .. } => pod == Some(target),
+        _ => pod == Some(target),
     }
 }

@@ -46,11 +46,12 @@ impl WorkloadFault {
                 delay,
                 jitter,
             } => {
-                let longest = delay.saturating_add(*jitter);
-                if longest.is_zero() || longest > LATENCY_MAX {
-                    return Err(InvalidFault::Latency);
-                }
+                check_delay(delay.saturating_add(*jitter))?;
                 check_link(link)
+            }
+            Self::StoreLatency { target, jitter } => {
+                check_delay(*jitter)?;
+                check_target(target)
             }
             Self::DatagramLoss { link, percent }
             | Self::DatagramDuplication { link, percent }
@@ -73,12 +74,21 @@ impl WorkloadFault {
             }
             Self::DiskErrors { target, percent }
             | Self::SyncErrors { target, percent }
+            | Self::StoreErrors { target, percent }
+            | Self::LostReplies { target, percent }
             | Self::ShortWrites { target, percent } => {
                 check_percent(*percent)?;
                 check_target(target)
             }
         }
     }
+}
+
+fn check_delay(longest: Duration) -> Result<(), InvalidFault> {
+    if longest.is_zero() || longest > LATENCY_MAX {
+        return Err(InvalidFault::Latency);
+    }
+    Ok(())
 }
 
 fn check_percent(percent: u8) -> Result<(), InvalidFault> {

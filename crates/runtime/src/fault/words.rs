@@ -9,6 +9,15 @@ use coracle_base::{exact_duration, parse_duration};
 use super::{FaultTarget, Link, WorkloadFault};
 
 const DEFAULT_NAMESPACE: &str = "default";
+const WORKLOAD_KINDS: [&str; 7] = [
+    "cronjob",
+    "daemonset",
+    "deployment",
+    "job",
+    "replicaset",
+    "replicationcontroller",
+    "statefulset",
+];
 
 /// Words that don't describe a [`WorkloadFault`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,6 +53,35 @@ impl FaultTarget {
     /// Creates the target for a node and its pods.
     pub fn node(name: impl Into<String>) -> Self {
         Self::Node(name.into())
+    }
+
+    /// Creates the target for one pod of a workload. `kind` is in lower case, such as `cronjob`.
+    /// Returns `None` if that is not a kind of workload.
+    pub fn workload(namespace: &str, kind: &str, name: &str) -> Option<Self> {
+        let name = match namespace {
+            DEFAULT_NAMESPACE => format!("{kind}/{name}"),
+            _ => format!("{namespace}/{kind}/{name}"),
+        };
+        WORKLOAD_KINDS
+            .contains(&kind)
+            .then_some(Self::Workload(name))
+    }
+
+    /// Returns the name of the workload, or `None` for a pod or a node.
+    pub fn workload_name(&self) -> Option<&str> {
+        match self {
+            Self::Workload(name) | Self::AllPods(name) => Some(name),
+            Self::Pod { .. } | Self::Node(_) => None,
+        }
+    }
+
+    /// Turns one pod of a workload into all of them, and leaves any other target as it is.
+    #[must_use]
+    pub fn all_pods(self) -> Self {
+        match self {
+            Self::Workload(name) => Self::AllPods(name),
+            other => other,
+        }
     }
 }
 
@@ -82,13 +120,16 @@ impl Link {
     }
 }
 
-/// Formats as `db-0` in the namespace `default`, as `shop/pod/db-0` in another, or as `node/NAME`.
+/// Formats as `db-0` in the namespace `default`, as `shop/pod/db-0` in another, as `node/NAME`,
+/// as `deployment/web`, or as `deployment/web/*`.
 impl fmt::Display for FaultTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pod { namespace, name } if namespace == DEFAULT_NAMESPACE => f.write_str(name),
             Self::Pod { namespace, name } => write!(f, "{namespace}/pod/{name}"),
             Self::Node(name) => write!(f, "node/{name}"),
+            Self::Workload(name) => f.write_str(name),
+            Self::AllPods(name) => write!(f, "{name}/*"),
         }
     }
 }
@@ -97,15 +138,20 @@ impl FromStr for FaultTarget {
     type Err = ParseFaultError;
 
     fn from_str(text: &str) -> Result<Self, ParseFaultError> {
-        match text.split('/').collect::<Vec<_>>()[..] {
-            [name] | ["pod", name] => Ok(Self::pod(name)),
-            [namespace, "pod", name] => Ok(Self::pod_in(namespace, name)),
-            ["node", name] => Ok(Self::node(name)),
-            _ => Err(ParseFaultError::new(
-                "POD, NAMESPACE/pod/POD or node/NODE",
-                &[text],
-            )),
-        }
+        let target = match text.split('/').collect::<Vec<_>>()[..] {
+            [name] | ["pod", name] => Some(Self::pod(name)),
+            [kind, name, "*"] => Self::workload(DEFAULT_NAMESPACE, kind, name).map(Self::all_pods),
+            [namespace, kind, name, "*"] => {
+                Self::workload(namespace, kind, name).map(Self::all_pods)
+            }
+            [namespace, "pod", name] => Some(Self::pod_in(namespace, name)),
+            ["node", name] => Some(Self::node(name)),
+            [kind, name] => Self::workload(DEFAULT_NAMESPACE, kind, name),
+            [namespace, kind, name] => Self::workload(namespace, kind, name),
+            _ => None,
+        };
+        let expected = "POD, NAMESPACE/pod/POD, node/NODE or a workload such as deployment/NAME";
+        target.ok_or_else(|| ParseFaultError::new(expected, &[text]))
     }
 }
 
@@ -170,6 +216,16 @@ impl fmt::Display for WorkloadFault {
             }
             Self::TornAppends(target) => write!(f, "let crashes tear the appends of {target}"),
             Self::LostNames(target) => write!(f, "let crashes lose the names of {target}"),
+            Self::StoreErrors { target, percent } => {
+                write!(f, "fail {percent}% of the store calls of {target}")
+            }
+            Self::LostReplies { target, percent } => {
+                write!(f, "lose {percent}% of the store replies to {target}")
+            }
+            Self::StoreLatency { target, jitter } => {
+                let longest = exact_duration(*jitter);
+                write!(f, "delay the stores of {target} by up to {longest}")
+            }
         }
     }
 }
@@ -251,6 +307,37 @@ impl FromStr for WorkloadFault {
             ["let", "crashes", "lose", "the", "names", "of", target] => {
                 Self::LostNames(target.parse()?)
             }
+            ["fail", percent, "of", "the", "store", "calls", "of", target] => Self::StoreErrors {
+                target: target.parse()?,
+                percent: parse_percent(percent)?,
+            },
+            [
+                "lose",
+                percent,
+                "of",
+                "the",
+                "store",
+                "replies",
+                "to",
+                target,
+            ] => Self::LostReplies {
+                target: target.parse()?,
+                percent: parse_percent(percent)?,
+            },
+            [
+                "delay",
+                "the",
+                "stores",
+                "of",
+                target,
+                "by",
+                "up",
+                "to",
+                longest,
+            ] => Self::StoreLatency {
+                target: target.parse()?,
+                jitter: parse_time(longest)?,
+            },
             _ => {
                 let expected = "a fault such as `crash db-0` or `partition db-0 from db-1`";
                 return Err(ParseFaultError::new(expected, &words));
@@ -323,6 +410,9 @@ mod tests {
             "shorten 50% of the writes of a",
             "let crashes tear the appends of a",
             "let crashes lose the names of node/a",
+            "fail 5% of the store calls of cronjob/a",
+            "lose 5% of the store replies to deployment/a/*",
+            "delay the stores of shop/job/a/* by up to 2s",
         ] {
             let fault: WorkloadFault = words.parse().unwrap();
             assert_eq!(fault.to_string(), words);
@@ -348,7 +438,7 @@ mod tests {
     fn an_error_quotes_the_words_that_are_wrong() {
         for (words, found) in [
             ("explode db-0", "explode db-0"),
-            ("crash deployment/db", "deployment/db"),
+            ("crash service/db", "service/db"),
             ("reset connections of a", "of a"),
             ("partition a from b and c", "b and c"),
             ("fail half of the writes of a", "half"),

@@ -9,7 +9,7 @@ use cap_std::fs::Metadata;
 
 use super::budget::OpenInode;
 use super::ledger::{Meter, cost, cost_of_length};
-use super::observer::FileChange;
+use super::observer::{Accessed, FileChange};
 use crate::replicated::VolumeFile;
 
 /// Where a write begins.
@@ -45,9 +45,8 @@ impl FileMeter {
         let meter = meter.filter(|_| found.is_file());
         let meter = meter.cloned().unwrap_or_default();
         let inode = meter.opened(file)?;
-        let skeleton = meter.skeleton.as_ref();
-        let volume_file = skeleton
-            .map(|skeleton| skeleton.contents.open(&found))
+        let volume_file = meter
+            .on_replicated(file, |skeleton| skeleton.contents.open(&found))
             .transpose()?;
         Ok(Self {
             meter,
@@ -197,7 +196,12 @@ impl FileReader {
 impl io::Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = match &self.meter.volume_file {
-            Some(volume_file) => volume_file.read(self.offset, buffer)?,
+            Some(volume_file) => {
+                let read = volume_file.read(self.offset, buffer);
+                self.meter
+                    .meter
+                    .observe_access(Accessed::Open(&self.file), read)?
+            }
             None => read_at(&self.file, buffer, self.offset)?,
         };
         self.offset += count as u64;

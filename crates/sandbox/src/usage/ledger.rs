@@ -20,7 +20,7 @@ use coracle_runtime::Footprint;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::budget::{Budget, Full, OpenInode};
-use super::observer::{FileChange, Nested, Observer};
+use super::observer::{Accessed, FileChange, Nested, Observer};
 use super::walk::{WalkError, walk};
 use crate::attributes::FileAttributes;
 use crate::replicated::{LockHolder, Skeleton};
@@ -220,10 +220,32 @@ impl Meter {
     /// Passes the times that a guest has given to an open file on to its replicated volume, if it
     /// is in one.
     pub fn save_times(&self, file: &File) -> io::Result<()> {
-        match &self.skeleton {
-            Some(skeleton) => skeleton.contents.save_times(&Metadata::from_file(file)?),
-            None => Ok(()),
+        let save = |skeleton: &Skeleton| skeleton.contents.save_times(&Metadata::from_file(file)?);
+        self.on_replicated(file, save).unwrap_or(Ok(()))
+    }
+
+    /// Makes a call about an open file to its replicated volume. Returns `None` if it is in none.
+    pub fn on_replicated<T>(
+        &self,
+        file: &File,
+        call: impl FnOnce(&Skeleton) -> io::Result<T>,
+    ) -> Option<io::Result<T>> {
+        let result = call(self.skeleton.as_deref()?);
+        Some(self.observe_access(Accessed::Open(file), result))
+    }
+
+    /// Passes on the result of a call to a replicated volume, and tells the observer of an `EIO`.
+    pub(crate) fn observe_access<T>(
+        &self,
+        file: Accessed<'_>,
+        result: io::Result<T>,
+    ) -> io::Result<T> {
+        if let (Err(error), Some(observer)) = (&result, &self.observer)
+            && error.kind() == io::ErrorKind::Other
+        {
+            observer.access_failed(file);
         }
+        result
     }
 
     /// Records the times of this meter's changes in `attributes`, if there are any.

@@ -3,6 +3,7 @@
 //! A [`Meter`](super::Meter) passes every such call through its [`Observer`], if it has one.
 //! Changes to file times are not part of the stream.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -49,6 +50,13 @@ pub(crate) enum Addition<'a> {
     Link { from: &'a Location },
 }
 
+/// The file of a call that is neither a change nor a sync.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Accessed<'a> {
+    Name(&'a OsStr),
+    Open(&'a File),
+}
+
 /// Makes the system calls of a change or a sync.
 pub(crate) type Perform<'a> = Box<dyn FnOnce() -> io::Result<()> + 'a>;
 
@@ -71,9 +79,13 @@ pub(crate) trait Observer: fmt::Debug + Send + Sync {
 
     /// Returns how long the guest waits before its next sync.
     fn sync_delay(&self) -> Duration;
+
+    /// Learns that a replicated volume has failed another call, such as a read, with `EIO`.
+    fn access_failed(&self, _file: Accessed<'_>) {}
 }
 
-/// Two observers. The inner one sees only what the outer one accepts.
+/// Two observers. The inner one sees only what the outer one accepts, so that one must not
+/// skip the `perform` of a sync.
 #[derive(Debug)]
 pub(super) struct Nested {
     pub(super) outer: Arc<dyn Observer>,
@@ -92,12 +104,16 @@ impl Observer for Nested {
     }
 
     fn sync(&self, file: &File, perform: Perform<'_>) -> io::Result<()> {
-        // The outer observer may skip its `perform`, but must not skip the inner one.
-        self.outer.sync(file, Box::new(|| Ok(())))?;
-        self.inner.sync(file, perform)
+        let inner = || self.inner.sync(file, perform);
+        self.outer.sync(file, Box::new(inner))
     }
 
     fn sync_delay(&self) -> Duration {
         self.outer.sync_delay() + self.inner.sync_delay()
+    }
+
+    fn access_failed(&self, file: Accessed<'_>) {
+        self.outer.access_failed(file);
+        self.inner.access_failed(file);
     }
 }

@@ -12,10 +12,11 @@ use coracle_runtime::activity::{Activity, DiskCall, DiskOperation};
 use coracle_runtime::{FaultTarget, WorkloadFault};
 use parking_lot::Mutex;
 
+use super::names::FileNames;
 use super::unsynced::SECTOR_BYTES;
 use super::volume::{Medium, Volume};
 use super::{Shared, State};
-use crate::usage::{FileChange, Meter, Observer, Perform};
+use crate::usage::{Accessed, FileChange, Meter, Observer, Perform};
 use crate::volume::Location;
 
 /// The longest time that a sync takes. tokio's timers count whole milliseconds, so the shortest
@@ -103,7 +104,7 @@ impl PodDisk {
     /// kept for a root, because the next instance gets a new one.
     pub(crate) fn observe_root(&self, container: &str, meter: Meter) -> Meter {
         self.0.containers.lock().remove(container);
-        self.observe(container, None, meter)
+        self.observe(container, Backing::Root, meter)
     }
 
     /// Returns the meter through which the latest instance of a container changes a volume.
@@ -125,19 +126,32 @@ impl PodDisk {
         let volume = Arc::clone(known);
         drop(state);
         volume.set_meter(meter.clone());
-        self.observe(container, Some(volume), meter)
+        self.observe(container, Backing::Local(volume), meter)
     }
 
     /// Subjects a replicated volume to the pod's faults. The volume knows what it has not synced.
-    pub(crate) fn observe_replicated(&self, container: &str, meter: Meter) -> Meter {
-        self.observe(container, None, meter)
+    pub(crate) fn observe_replicated(
+        &self,
+        container: &str,
+        directory: PathBuf,
+        meter: Meter,
+    ) -> Meter {
+        let mut state = self.0.shared.state.lock();
+        state.replicated.retain(|_, names| names.strong_count() > 0);
+        let known = state.replicated.entry(directory.clone()).or_default();
+        let names = known
+            .upgrade()
+            .unwrap_or_else(|| Arc::new(FileNames::new(directory)));
+        *known = Arc::downgrade(&names);
+        drop(state);
+        self.observe(container, Backing::Replicated(names), meter)
     }
 
-    fn observe(&self, container: &str, volume: Option<Arc<Volume>>, meter: Meter) -> Meter {
+    fn observe(&self, container: &str, backing: Backing, meter: Meter) -> Meter {
         meter.observed_by(Arc::new(Mount {
             pod: Arc::clone(&self.0),
             phase: self.phase_of(container),
-            volume,
+            backing,
         }))
     }
 
@@ -158,6 +172,7 @@ impl Pod {
                 *namespace == self.namespace && *name == self.name
             }
             FaultTarget::Node(node) => *node == self.node,
+            FaultTarget::Workload(_) | FaultTarget::AllPods(_) => false,
         }
     }
 
@@ -184,6 +199,19 @@ impl Pod {
         )
     }
 
+    /// Draws the milliseconds that faults add to a sync of a replicated volume.
+    fn replication_millis(&self) -> u64 {
+        let mut state = self.shared.state.lock();
+        let State { faults, rng, .. } = &mut *state;
+        let delays = faults.values().map(|fault| match fault {
+            WorkloadFault::StoreLatency { target, jitter } if self.is_part_of(target) => {
+                rng.below(jitter.as_millis() as u64 + 1)
+            }
+            _ => 0,
+        });
+        delays.sum()
+    }
+
     /// Decides whether a call has this mishap.
     fn draws(&self, mishap: Mishap) -> bool {
         let mut state = self.shared.state.lock();
@@ -204,11 +232,21 @@ impl Pod {
 struct Mount {
     pod: Arc<Pod>,
     phase: Arc<Mutex<Phase>>,
-    /// `None` for the root, and for a replicated volume.
-    volume: Option<Arc<Volume>>,
+    backing: Backing,
+}
+
+#[derive(Debug)]
+enum Backing {
+    Root,
+    Local(Arc<Volume>),
+    Replicated(Arc<FileNames>),
 }
 
 impl Mount {
+    fn is_replicated(&self) -> bool {
+        matches!(self.backing, Backing::Replicated(_))
+    }
+
     fn phase(&self) -> Result<Phase, Failure> {
         match *self.phase.lock() {
             Phase::Crashed => Err(Failure::Crashed),
@@ -217,9 +255,7 @@ impl Mount {
     }
 
     fn is_in_memory(&self) -> bool {
-        self.volume
-            .as_ref()
-            .is_some_and(|volume| volume.medium == Medium::Memory)
+        matches!(&self.backing, Backing::Local(volume) if volume.medium == Medium::Memory)
     }
 
     fn check_faults(&self, change: FileChange<'_>) -> io::Result<()> {
@@ -232,12 +268,16 @@ impl Mount {
         Ok(())
     }
 
-    /// Returns the volume if its calls are reported.
-    fn reported_volume(&self) -> Option<&Volume> {
+    /// Returns the volume's file names if its calls are reported.
+    fn reported_names(&self) -> Option<&FileNames> {
         let is_reported = self.pod.shared.activity.is_observed()
             && !self.is_in_memory()
             && *self.phase.lock() == Phase::Running;
-        self.volume.as_deref().filter(|_| is_reported)
+        match &self.backing {
+            Backing::Local(volume) if is_reported => Some(&volume.names),
+            Backing::Replicated(names) if is_reported => Some(names),
+            _ => None,
+        }
     }
 
     fn report(&self, file: Option<String>, operation: DiskOperation, result: &io::Result<()>) {
@@ -250,7 +290,7 @@ impl Mount {
         self.pod.shared.activity.report(|| Activity::Disk(call));
     }
 
-    fn report_change(&self, volume: &Volume, change: FileChange<'_>, result: &io::Result<()>) {
+    fn report_change(&self, names: &FileNames, change: FileChange<'_>, result: &io::Result<()>) {
         // Programs ask for names that exist or are missing as a matter of course.
         let routine = [io::ErrorKind::AlreadyExists, io::ErrorKind::NotFound];
         if let Err(error) = result
@@ -270,18 +310,18 @@ impl Mount {
                     offset,
                     bytes: bytes.len(),
                 };
-                self.report(volume.name_of(before), write, result);
+                self.report(names.name_of(before), write, result);
             }
             FileChange::Resize { before, length, .. } => {
                 let truncation = DiskOperation::Truncate { length };
-                self.report(volume.name_of(before), truncation, result);
+                self.report(names.name_of(before), truncation, result);
             }
             FileChange::Add(at, _) => {
-                volume.learn_name(at);
+                names.learn_name(at);
                 self.report(Some(name(at)), DiskOperation::Create, result);
             }
             FileChange::Rename { from, to } => {
-                volume.learn_name(to);
+                names.learn_name(to);
                 let rename = DiskOperation::Rename { to: name(to) };
                 self.report(Some(name(from)), rename, result);
             }
@@ -297,7 +337,7 @@ impl Mount {
         if !is_by_node {
             self.check_faults(change)?;
         }
-        let Some(volume) = &self.volume else {
+        let Backing::Local(volume) = &self.backing else {
             return perform();
         };
         volume.change(self.pod.shared.now(), change, perform)?;
@@ -312,8 +352,14 @@ impl Mount {
 impl Observer for Mount {
     fn change(&self, change: FileChange<'_>, perform: Perform<'_>) -> io::Result<()> {
         let result = self.make_change(change, perform);
-        if let Some(volume) = self.reported_volume() {
-            self.report_change(volume, change, &result);
+        // A replicated volume creates the machine's files on demand, with inodes that were freed.
+        if let Backing::Replicated(names) = &self.backing
+            && matches!(change, FileChange::Remove(_) | FileChange::Rename { .. })
+        {
+            names.clear();
+        }
+        if let Some(names) = self.reported_names() {
+            self.report_change(names, change, &result);
         }
         result
     }
@@ -330,7 +376,7 @@ impl Observer for Mount {
     }
 
     /// The machine's disk is never synced, because the files do not outlive the process.
-    fn sync(&self, file: &File, _perform: Perform<'_>) -> io::Result<()> {
+    fn sync(&self, file: &File, perform: Perform<'_>) -> io::Result<()> {
         self.phase()?;
         if self.is_in_memory() {
             return Ok(());
@@ -338,18 +384,19 @@ impl Observer for Mount {
         let shared = &self.pod.shared;
         let found = Metadata::from_file(file)?;
         let drops_writes = self.pod.draws(Mishap::DroppedSync);
-        let result = match &self.volume {
+        let result = match &self.backing {
             _ if drops_writes || self.pod.draws(Mishap::Error) => Err(Failure::Io.into()),
-            Some(volume) => {
+            Backing::Local(volume) => {
                 volume.sync(shared.now(), &found);
                 Ok(())
             }
-            None => Ok(()),
+            Backing::Replicated(_) => perform(),
+            Backing::Root => Ok(()),
         };
-        if let Some(volume) = self.reported_volume() {
-            self.report(volume.name_of(&found), DiskOperation::Sync, &result);
+        if let Some(names) = self.reported_names() {
+            self.report(names.name_of(&found), DiskOperation::Sync, &result);
         }
-        if drops_writes && let Some(volume) = &self.volume {
+        if drops_writes && let Backing::Local(volume) = &self.backing {
             shared.report_losses(
                 &self.pod.target(),
                 volume.drop_writes(shared.now(), &found)?,
@@ -358,15 +405,32 @@ impl Observer for Mount {
         result
     }
 
+    fn access_failed(&self, file: Accessed<'_>) {
+        let Some(names) = self.reported_names() else {
+            return;
+        };
+        let name = match file {
+            Accessed::Name(name) => Some(name.display().to_string()),
+            Accessed::Open(file) => Metadata::from_file(file)
+                .ok()
+                .and_then(|found| names.name_of(&found)),
+        };
+        self.report(name, DiskOperation::Access, &Err(Failure::Io.into()));
+    }
+
     fn sync_delay(&self) -> Duration {
-        if self.reported_volume().is_some() {
+        let is_replicated = self.is_replicated();
+        if self.reported_names().is_some() {
             let pod = self.pod.target();
             self.pod
                 .shared
                 .activity
-                .report(|| Activity::Syncing { pod });
+                .report(|| Activity::Syncing { pod, is_replicated });
         }
-        let millis = self.pod.shared.state.lock().rng.below(SYNC_MILLIS_MAX);
+        let mut millis = self.pod.shared.state.lock().rng.below(SYNC_MILLIS_MAX);
+        if is_replicated {
+            millis += self.pod.replication_millis();
+        }
         Duration::from_millis(1 + millis)
     }
 }

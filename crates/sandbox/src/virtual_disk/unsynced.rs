@@ -7,6 +7,8 @@
 //! - Each sector of a file is written back on its own, and atomically. After a crash it holds one
 //!   of the versions that it has had since the last sync.
 //! - A file's length grows only after the data is on disk, so appends survive as a prefix.
+//! - Data does not wait for the journal, so an overwrite can survive although an earlier growth of
+//!   its file is lost.
 //! - A sync of a changed file writes its data and commits the journal. A sync of a directory only
 //!   commits the journal.
 //!
@@ -280,13 +282,23 @@ impl Unsynced {
             steps.push(torn.damage);
             return steps;
         }
+        // In the middle of a sync, all data is written and the journal is not committed yet.
+        if let Some(growth) = growth_before_overwrite(&changes)
+            && rng.below(3) == 0
+        {
+            return tear(changes, growth, |_| TornFile::complete(), rng);
+        }
         let cut = rng.below(changes.len() as u64 + 1) as usize;
         // Losing everything is the most likely outcome, as it is on a real machine.
         match rng.below(8) {
             0 => Vec::new(),
             1..=3 => keep_prefix(changes, 0),
             4 | 5 => keep_prefix(changes, cut),
-            _ => tear(changes, cut, rng),
+            _ => {
+                let is_write = |change: &&Change| matches!(change, Change::Write(_));
+                let first_lost = cut + changes[cut..].iter().take_while(is_write).count();
+                tear(changes, first_lost, TornFile::random, rng)
+            }
         }
     }
 }
@@ -339,14 +351,46 @@ fn keep_prefix(changes: Vec<Change>, count: usize) -> Vec<Undo> {
     steps
 }
 
-/// Undoes the journal from the index `cut` on, and a random part of the writes.
-fn tear(changes: Vec<Change>, cut: usize, rng: &mut Rng) -> Vec<Undo> {
-    let is_write = |change: &&Change| matches!(change, Change::Write(_));
-    let first_lost = cut + changes[cut..].iter().take_while(is_write).count();
-    let resized: BTreeSet<Inode> = changes[first_lost..]
+/// Returns the index of a change that makes a file longer, and after which a part of its old
+/// contents is overwritten.
+fn growth_before_overwrite(changes: &[Change]) -> Option<usize> {
+    // The lowest offset of the later writes to each file.
+    let mut written: BTreeMap<Inode, u64> = BTreeMap::new();
+    changes.iter().rposition(|change| {
+        let is_overwritten =
+            |file, length| written.get(file).is_some_and(|offset| *offset < length);
+        match change {
+            Change::Resize {
+                file,
+                old_length,
+                truncated,
+            } => truncated.is_empty() && is_overwritten(file, *old_length),
+            Change::Write(write) => {
+                let is_found = write.range.end > write.old_length
+                    && is_overwritten(&write.file, write.old_length);
+                let lowest = written.entry(write.file).or_insert(u64::MAX);
+                *lowest = write.range.start.min(*lowest);
+                is_found
+            }
+            _ => false,
+        }
+    })
+}
+
+/// Undoes the journal from the index `first_lost` on. `choose` decides how much of each file's data
+/// has been written.
+fn tear(
+    changes: Vec<Change>,
+    first_lost: usize,
+    choose: fn(&mut Rng) -> TornFile,
+    rng: &mut Rng,
+) -> Vec<Undo> {
+    let shortened: BTreeSet<Inode> = changes[first_lost..]
         .iter()
         .filter_map(|change| match change {
-            Change::Resize { file, .. } => Some(*file),
+            Change::Resize {
+                file, truncated, ..
+            } if !truncated.is_empty() => Some(*file),
             _ => None,
         })
         .collect();
@@ -356,10 +400,8 @@ fn tear(changes: Vec<Change>, cut: usize, rng: &mut Rng) -> Vec<Undo> {
         let is_committed = index < first_lost;
         match change {
             // If a truncation is lost, then so are the writes that went into its place.
-            Change::Write(write) if is_committed || !resized.contains(&write.file) => {
-                let file = files
-                    .entry(write.file)
-                    .or_insert_with(|| TornFile::random(rng));
+            Change::Write(write) if is_committed || !shortened.contains(&write.file) => {
+                let file = files.entry(write.file).or_insert_with(|| choose(rng));
                 // A new length is part of the journal, so it cannot overtake a lost entry.
                 let length = if is_committed {
                     file.choose_length(&write, rng)

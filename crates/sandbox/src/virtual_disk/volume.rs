@@ -1,7 +1,6 @@
 //! A claim or an `emptyDir` on a virtual disk. It tells the model about the changes to its real
 //! files, and reads the data that they replace.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
@@ -14,15 +13,13 @@ use coracle_runtime::activity::{Loss, LossKind};
 use parking_lot::Mutex;
 
 use super::inodes::Inodes;
+use super::names::FileNames;
 use super::tree::Tree;
 use super::unsynced::{
     Change, Contents, OLD_BYTES_MAX, Removed, Undo, Unsynced, Weaknesses, Write,
 };
 use crate::usage::{FileChange, Meter, Perform};
 use crate::volume::{Identity, Location, identity, links};
-
-/// The maximum number of file names that are cached for a volume.
-const NAMES_MAX: usize = 4_096;
 
 /// Where a volume's files would be on a real node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +38,7 @@ pub(super) struct Volume {
     meter: Mutex<Meter>,
     tracked: Mutex<Tracked>,
     reader: Mutex<Reader>,
-    /// The names of files, which a descriptor does not reveal. Only reports need them.
-    names: Mutex<BTreeMap<Identity, String>>,
+    pub(super) names: FileNames,
     /// Each volume has its own generator, so that what it loses does not depend on the others.
     rng: Mutex<Rng>,
 }
@@ -58,11 +54,11 @@ impl Volume {
         Self {
             node,
             medium,
+            names: FileNames::new(directory.clone()),
             directory,
             meter: Mutex::default(),
             tracked: Mutex::default(),
             reader: Mutex::default(),
-            names: Mutex::default(),
             rng: Mutex::new(rng),
         }
     }
@@ -112,7 +108,7 @@ impl Volume {
             unsynced,
             mut inodes,
         } = std::mem::take(&mut *self.tracked.lock());
-        self.names.lock().clear();
+        self.names.clear();
         let steps = unsynced.crash(now, weaknesses, &mut self.rng.lock());
         self.undo(steps, &mut inodes)
     }
@@ -142,39 +138,6 @@ impl Volume {
         undone.and(self.recount())?;
         losses.dedup_by(merge);
         Ok(losses)
-    }
-
-    /// Returns the last component of an open file's path, unless it has been removed.
-    pub(super) fn name_of(&self, found: &Metadata) -> Option<String> {
-        if links(found) == 0 {
-            return None;
-        }
-        if let Some(name) = self.names.lock().get(&identity(found)) {
-            return Some(name.clone());
-        }
-        let mut inodes = Inodes::default();
-        let tree = Tree::read(&self.directory, &mut inodes).ok()?;
-        let name = match tree.entry_of(inodes.of(found)) {
-            Some(entry) => entry.name.display().to_string(),
-            None => "the volume's directory".to_owned(),
-        };
-        self.cache_name(found, name.clone());
-        Some(name)
-    }
-
-    /// Records that a file has got this name. The machine may have reused its inode number.
-    pub(super) fn learn_name(&self, at: &Location) {
-        if let Ok(found) = at.metadata() {
-            self.cache_name(&found, at.name.display().to_string());
-        }
-    }
-
-    fn cache_name(&self, found: &Metadata, name: String) {
-        let mut names = self.names.lock();
-        if names.len() >= NAMES_MAX {
-            names.clear();
-        }
-        names.insert(identity(found), name);
     }
 
     /// Removes all files.

@@ -15,7 +15,7 @@ use coracle_os::errno::{EISDIR, ELOOP, ENOTDIR, EPERM};
 use coracle_runtime::Footprint;
 
 use super::mounts::{Location, errno, expect, identity};
-use crate::usage::{Addition, BLOCK_BYTES, FileChange, FileMeter, Meter, Position, cost};
+use crate::usage::{Accessed, Addition, BLOCK_BYTES, FileChange, FileMeter, Meter, Position, cost};
 
 /// The maximum number of attempts to open a file that another guest keeps removing or replacing.
 pub const OPEN_ATTEMPTS_MAX: usize = 8;
@@ -89,10 +89,11 @@ impl Location {
     /// Passes the times that a guest has given to this name on to its replicated volume, if it is
     /// in one.
     pub fn save_times(&self) -> io::Result<()> {
-        match self.skeleton() {
-            Some(skeleton) => skeleton.contents.save_times(&self.metadata()?),
-            None => Ok(()),
-        }
+        let (Some(meter), Some(skeleton)) = (&self.meter, self.skeleton()) else {
+            return Ok(());
+        };
+        let saved = skeleton.contents.save_times(&self.metadata()?);
+        meter.observe_access(Accessed::Name(&self.name), saved)
     }
 
     /// Creates a symbolic link. An absolute target is rejected, and so is any link in a `hostPath`.

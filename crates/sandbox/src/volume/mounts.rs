@@ -20,7 +20,7 @@ use coracle_os::names;
 use super::{Directory, Preopen};
 use crate::attributes::FileAttributes;
 use crate::replicated::{LockHolder, PendingOpen, Skeleton};
-use crate::usage::{FileMeter, FileReader, Meter};
+use crate::usage::{Accessed, FileMeter, FileReader, Meter};
 
 /// The maximum number of symbolic links in one path, as on Linux.
 const LINKS_MAX: usize = 40;
@@ -504,9 +504,11 @@ fn push_names(stack: &mut Vec<OsString>, path: &Path) -> io::Result<()> {
 
 /// Returns the metadata of a name in the mount of `meter`, without following a link.
 fn look_up(dir: &Dir, name: &OsStr, meter: Option<&Meter>) -> io::Result<Metadata> {
-    match meter.and_then(Meter::skeleton) {
-        Some(skeleton) => skeleton.contents.look_up(dir, name),
-        None => dir.symlink_metadata(name),
+    match (meter, meter.and_then(Meter::skeleton)) {
+        (Some(meter), Some(skeleton)) => {
+            meter.observe_access(Accessed::Name(name), skeleton.contents.look_up(dir, name))
+        }
+        _ => dir.symlink_metadata(name),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The application's workloads, and the requests that evict their pods, scale them and update them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coracle_api::resources::{DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS};
 use coracle_api::typed::{self, Pod};
@@ -9,7 +10,7 @@ use coracle_runtime::FaultTarget;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::is_writable;
+use super::{is_writable, workload_target};
 use crate::disruption::Disruption;
 
 const RESOURCES: [GroupResource; 3] = [DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS];
@@ -51,19 +52,12 @@ impl Workload {
 
     /// Returns the workload of a pod, if its replacement would have the same data to itself. Only a
     /// StatefulSet waits for the old pod to stop, and only a claim outlives it.
-    pub(super) fn replacing(view: &View, pod: &Object) -> Option<Self> {
-        let owner_of =
-            |object: &Object| view.by_uid(&object.metadata().owner_references.first()?.uid);
-        let mut owner = owner_of(pod)?;
-        if owner.key().resource == REPLICA_SETS {
-            owner = owner_of(owner)?;
-        }
+    pub(super) fn replacing(pod: Pod<'_>, owners: &[Arc<Object>]) -> Option<Self> {
+        let owner = owners
+            .iter()
+            .find(|owner| owner.key().resource != REPLICA_SETS)?;
         let resource = &owner.key().resource;
-        let pod = pod.value(None);
-        let mut writable = Pod(&pod)
-            .spec()
-            .volumes()
-            .filter(|volume| is_writable(*volume));
+        let mut writable = pod.spec().volumes().filter(|volume| is_writable(*volume));
         let keeps_data = writable
             .all(|volume| *resource == STATEFUL_SETS && volume.persistent_volume_claim().exists());
         (RESOURCES.contains(resource) && keeps_data).then(|| Self::of(owner))
@@ -71,11 +65,11 @@ impl Workload {
 
     /// Returns the name in a plan, such as `statefulset/db`.
     pub(crate) fn name(&self) -> String {
-        let kind = self.key.resource.resource.trim_end_matches('s');
-        match &*self.key.namespace {
-            "default" => format!("{kind}/{}", self.key.name),
-            namespace => format!("{namespace}/{kind}/{}", self.key.name),
-        }
+        self.target().to_string()
+    }
+
+    pub(crate) fn target(&self) -> FaultTarget {
+        workload_target(&self.key).expect("each of `RESOURCES` is a kind of workload")
     }
 
     pub(crate) fn can_shrink(&self) -> bool {
@@ -141,8 +135,22 @@ pub(crate) fn requests(disruption: &Disruption, workloads: &[Workload]) -> Vec<R
             .iter()
             .filter_map(|workload| workload.update(from, to))
             .collect(),
-        Disruption::Evict(FaultTarget::Node(_)) | Disruption::Fault(_) => Vec::new(),
+        Disruption::Evict(_) | Disruption::Fault(_) => Vec::new(),
     }
+}
+
+/// Returns the workloads that a disruption scales or updates.
+pub(crate) fn changed(disruption: &Disruption, workloads: &[Workload]) -> Vec<FaultTarget> {
+    let is_changed = |workload: &&Workload| match disruption {
+        Disruption::Scale { workload: name, .. } => workload.name() == *name,
+        Disruption::Update { from, to } => workload.update(from, to).is_some(),
+        Disruption::Evict(_) | Disruption::Fault(_) => false,
+    };
+    workloads
+        .iter()
+        .filter(is_changed)
+        .map(Workload::target)
+        .collect()
 }
 
 /// Returns the request that ends a disruption, if it needs one.

@@ -12,13 +12,13 @@ use crate::kind::FaultKind;
 use crate::trigger::{Call, Step, Trigger};
 
 /// The maximum number of incidents in a series.
-const INCIDENTS_MAX: u32 = 64;
+pub(super) const INCIDENTS_MAX: u32 = 64;
 /// The maximum number of pods among which a series seeks the busiest. Each lengthens the plan.
 const ALTERNATIVES_MAX: usize = 7;
 
 // The bounds of random times in milliseconds.
 /// The mean time between the incidents of a series.
-const INTERVALS: &[u64] = &[150, 400, 700, 1_200, 2_500, 12_000];
+pub(super) const INTERVALS: &[u64] = &[150, 400, 700, 1_200, 2_500, 12_000];
 /// The same for the kinds that matter only once the peers have timed out.
 const OUTAGE_INTERVALS: &[u64] = &[300, 800, 1_200, 1_800, 3_000, 8_000];
 /// The same for the kinds from which an application needs seconds to recover.
@@ -55,6 +55,13 @@ impl Series {
     }
 }
 
+/// Returns the pod's node, or the pod itself if it is yet to come.
+fn node_of(pod: &PlacedPod) -> FaultTarget {
+    pod.node
+        .as_ref()
+        .map_or_else(|| pod.role.clone(), FaultTarget::node)
+}
+
 fn happens_once(kind: FaultKind) -> bool {
     matches!(kind, FaultKind::Scaling | FaultKind::Update)
 }
@@ -71,14 +78,14 @@ impl<'a> Planner<'a> {
             // The plan cannot know the busiest pod, so it has an alternative for each.
             let seeks_busiest = self.rng.below(100) < series.busiest_percent;
             let victims = if seeks_busiest {
-                pods.clone()
+                self.choices.roles_for(kind)
             } else {
                 vec![*self.pick(&pods)]
             };
             for pod in victims {
                 let timing = Timing {
                     at,
-                    if_busiest: seeks_busiest.then(|| pod.target.clone()),
+                    if_busiest: seeks_busiest.then(|| pod.role.clone()),
                     trigger: self.trigger(&series, pod),
                     duration: self.duration(&series, gap),
                 };
@@ -87,7 +94,7 @@ impl<'a> Planner<'a> {
                     && pod.can_suffer(companion.kind)
                     && self.one_in(2)
                 {
-                    let timing = self.overlapping(timing);
+                    let timing = self.overlapping(pod, timing);
                     self.add_incident(companion, pod, &timing);
                 }
             }
@@ -146,9 +153,10 @@ impl<'a> Planner<'a> {
         (other != kind && self.choices.allows(other) && self.one_in(2)).then(|| self.series(other))
     }
 
-    fn overlapping(&mut self, mut timing: Timing) -> Timing {
-        // Any later, the calls would be others, and another pod might be the busiest.
-        if timing.trigger.is_none() && timing.if_busiest.is_none() {
+    fn overlapping(&mut self, pod: &PlacedPod, mut timing: Timing) -> Timing {
+        // Any later, the calls would be others, and another pod might be the busiest or be picked.
+        let is_certain = pod.role == pod.target || self.siblings(pod).is_empty();
+        if is_certain && timing.trigger.is_none() && timing.if_busiest.is_none() {
             let rest = self.choices.window.saturating_sub(timing.at);
             timing.at += self.time_below(timing.duration.min(rest));
         }
@@ -185,7 +193,7 @@ impl<'a> Planner<'a> {
             steps.extend(self.later_step(pod));
         }
         Some(Trigger {
-            pod: pod.target.clone(),
+            pod: pod.role.clone(),
             steps,
         })
     }
@@ -194,6 +202,7 @@ impl<'a> Planner<'a> {
     fn step(&mut self, pod: &PlacedPod, calls: &[Call]) -> Option<Step> {
         let mut calls = calls.to_vec();
         calls.retain(|call| !call.is_on_disk() || pod.can_suffer(FaultKind::DiskErrors));
+        calls.retain(|call| !call.is_on_store() || self.choices.fits(FaultKind::StoreErrors, pod));
         if calls.is_empty() {
             return None;
         }
@@ -204,9 +213,13 @@ impl<'a> Planner<'a> {
     }
 
     /// A crash at the start of a sync can undo any calls since the previous one, so these three
-    /// reach every state in between.
+    /// reach every state in between. The same holds for commits.
     fn later_step(&mut self, pod: &PlacedPod) -> Option<Step> {
-        self.step(pod, &[Call::SyncStart, Call::SyncEnd, Call::Delivery])
+        let mut calls = vec![Call::SyncStart, Call::SyncEnd, Call::Delivery];
+        if self.choices.profile.store_users.contains(&pod.group) {
+            calls.extend([Call::CommitStart, Call::CommitEnd]);
+        }
+        self.step(pod, &calls)
     }
 
     fn add_incident(&mut self, series: &Series, pod: &'a PlacedPod, timing: &Timing) {
@@ -224,16 +237,24 @@ impl<'a> Planner<'a> {
                 self.add(WorkloadFault::ClockSkew { target, millis }, timing);
             }
             FaultKind::DiskErrors | FaultKind::SyncErrors | FaultKind::DiskFull => {
-                let fault = self
-                    .severity()
-                    .fault(kind, Link::around(pod.target.clone()));
+                let fault = self.severity().fault(kind, Link::around(pod.role.clone()));
                 self.add(fault, timing);
                 // A mishandled error shows only when the program reads its files again.
                 if self.choices.allows(FaultKind::Crash) && !self.one_in(3) {
                     self.add_crash_after(Call::DiskError, pod, timing);
                 }
             }
-            FaultKind::Eviction => self.add(Disruption::Evict(pod.target.clone()), timing),
+            FaultKind::StoreErrors | FaultKind::LostReplies | FaultKind::StoreLatency => {
+                // A store that fails over does so for all of its clients.
+                let target = if self.one_in(2) {
+                    pod.group.clone().all_pods()
+                } else {
+                    pod.role.clone()
+                };
+                let fault = self.severity().fault(kind, Link::around(target));
+                self.add(fault, timing);
+            }
+            FaultKind::Eviction => self.add(Disruption::Evict(pod.role.clone()), timing),
             FaultKind::Scaling => self.add_scaling(pod, timing),
             FaultKind::Update => {
                 for update in &self.choices.options.updates {
@@ -282,12 +303,12 @@ impl<'a> Planner<'a> {
         // Replication hides a missing sync until the replicas lose power together.
         if self.rng.below(100) < series.outage_percent {
             for sibling in self.siblings(pod) {
-                self.add(WorkloadFault::Crash(sibling.target.clone()), timing);
+                self.add(WorkloadFault::Crash(sibling), timing);
             }
         }
         // A pause keeps the pod down, so that the others have to go on without it.
         if self.one_in(4) && self.choices.allows(FaultKind::Pause) && !pod.is_function {
-            self.add(WorkloadFault::Pause(pod.target.clone()), timing);
+            self.add(WorkloadFault::Pause(pod.role.clone()), timing);
         }
         if self.one_in(3) {
             self.add_crash_after(Call::Start, pod, timing);
@@ -297,7 +318,7 @@ impl<'a> Planner<'a> {
     /// Adds a crash a few calls after the one that an incident is going to cause.
     fn add_crash_after(&mut self, call: Call, pod: &PlacedPod, incident: &Timing) {
         let mut trigger = incident.trigger.clone().unwrap_or_else(|| Trigger {
-            pod: pod.target.clone(),
+            pod: pod.role.clone(),
             steps: Vec::new(),
         });
         trigger.steps.push(Step { call, count: 1 });
@@ -306,25 +327,30 @@ impl<'a> Planner<'a> {
             trigger: Some(trigger),
             ..incident.clone()
         };
-        self.add(WorkloadFault::Crash(pod.target.clone()), &timing);
+        self.add(WorkloadFault::Crash(pod.role.clone()), &timing);
     }
 
-    /// Returns the other pods of the same workload.
-    fn siblings(&self, pod: &PlacedPod) -> Vec<&'a PlacedPod> {
+    /// Returns targets that cover the other pods of the same workload.
+    fn siblings(&self, pod: &PlacedPod) -> Vec<FaultTarget> {
         let is_sibling = |other: &&PlacedPod| {
             other.target != pod.target && pod.owner.is_some() && other.owner == pod.owner
         };
         let pods = self.choices.topology.pods.iter();
-        pods.filter(is_sibling).take(REPLICAS_MAX - 1).collect()
+        let siblings = pods.filter(is_sibling).take(REPLICAS_MAX - 1);
+        let mut targets: Vec<FaultTarget> = siblings
+            .map(|other| other.role.clone().all_pods())
+            .collect();
+        targets.dedup();
+        targets
     }
 
     /// Returns the pod, or sometimes its whole node if no check runs there.
     fn machine(&mut self, series: &Series, pod: &PlacedPod) -> FaultTarget {
-        let node = FaultTarget::node(&pod.node);
+        let node = node_of(pod);
         if series.is_sparse() && self.one_in(3) && !self.choices.topology.covers_check(&node) {
             node
         } else {
-            pod.target.clone()
+            pod.role.clone()
         }
     }
 
@@ -348,7 +374,7 @@ impl<'a> Planner<'a> {
         let others: Vec<&PlacedPod> = others.collect();
         let siblings = self.siblings(pod);
         let checks = &topology.checks;
-        let to = |other: &PlacedPod| Link::between(pod.target.clone(), other.target.clone());
+        let to = |other: &PlacedPod| Link::between(pod.role.clone(), other.role.clone());
         let shapes = if series.spares_clients { 5 } else { 10 };
         match self.rng.below(shapes) {
             0..=4 if !others.is_empty() && (siblings.is_empty() || self.one_in(4)) => {
@@ -356,11 +382,14 @@ impl<'a> Planner<'a> {
                 vec![to(other)]
             }
             // The replica loses its peers, but clients still reach it.
-            0..=4 if !siblings.is_empty() => siblings.into_iter().map(to).collect(),
+            0..=4 if !siblings.is_empty() => siblings
+                .into_iter()
+                .map(|sibling| Link::between(pod.role.clone(), sibling))
+                .collect(),
             5 if !checks.is_empty() => vec![to(self.pick(checks))],
-            6 if !checks.is_empty() => vec![Link::around(self.pick(checks).target.clone())],
-            7 => vec![Link::around(FaultTarget::node(&pod.node))],
-            _ => vec![Link::around(pod.target.clone())],
+            6 if !checks.is_empty() => vec![Link::around(self.pick(checks).role.clone())],
+            7 => vec![Link::around(node_of(pod))],
+            _ => vec![Link::around(pod.role.clone())],
         }
     }
 }

@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::roster::Start;
 use crate::trigger::Call;
 
 const WINDOW: Duration = Duration::from_secs(12);
@@ -15,6 +16,11 @@ fn plans(kinds: &[FaultKind], topology: &Topology) -> Vec<Plan> {
         calls: [Call::SyncStart, Call::Rename, Call::Send].into(),
         transports: [Transport::Udp].into(),
         has_peers: true,
+        first_starts: vec![Start {
+            pod: topology.pods[0].successor(),
+            calls: [(Call::CommitStart, 2)].into(),
+        }],
+        ..Profile::default()
     };
     let choices = Choices {
         options: &options,
@@ -22,7 +28,9 @@ fn plans(kinds: &[FaultKind], topology: &Topology) -> Vec<Plan> {
         profile: &profile,
         window: WINDOW,
     };
-    (1..=500).map(|seed| draw(seed, choices)).collect()
+    let whole =
+        |seed| draw(seed, choices).preceded_by(draw_startup(seed, choices).faults().to_vec());
+    (1..=500).map(whole).collect()
 }
 
 fn words_of(plans: &[Plan]) -> Vec<String> {
@@ -143,7 +151,10 @@ fn seeds_range_from_no_incident_to_several_a_second_and_most_have_latency() {
     };
     assert_eq!(plans.iter().map(incidents).min(), Some(0));
     assert!(plans.iter().map(incidents).max() > Some(60));
-    let is_slow = |plan: &&Plan| plan.to_string().starts_with("delay traffic");
+    let is_slow = |plan: &&Plan| {
+        let first = &plan.faults()[plan.at_startup().len()];
+        first.to_string().starts_with("delay traffic")
+    };
     assert!(plans.iter().filter(is_slow).count() > 375);
 }
 
@@ -154,4 +165,21 @@ fn crashes_aim_at_the_calls_that_the_program_makes_and_at_its_recovery() {
     assert!(has("on rename 1 of"));
     assert!(has("on sync-start 1, start 1, sync-end 1 of"));
     assert!(!has("truncate"));
+}
+
+#[test]
+fn the_pods_of_a_deployment_go_by_its_name_and_a_new_version_is_aimed_at() {
+    let mut topology = Topology::example();
+    for pod in &mut topology.pods {
+        pod.role = pod.group.clone();
+    }
+    let plans = plans(FaultKind::ALL, &topology);
+    for plan in &plans {
+        assert_eq!(plan.to_string().parse(), Ok(plan.clone()));
+        assert_eq!(topology.check(plan), Ok(()), "{plan}");
+    }
+    let has = |words: &str| plans.iter().any(|plan| plan.to_string().contains(words));
+    assert!(!has("db-"));
+    assert!(has("on start 1, commit-end 2 of statefulset/db"));
+    assert!(has("at startup on commit-start 2 of statefulset/db"));
 }

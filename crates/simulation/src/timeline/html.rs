@@ -258,7 +258,7 @@ fn class_of(kind: Kind<'_>) -> &'static str {
         Kind::Change(_) => "fault",
         Kind::Output => "output",
         Kind::Lifecycle => "lifecycle",
-        Kind::Disk => "disk",
+        Kind::Storage => "disk",
         Kind::Damage => "damage",
         Kind::Message(message) if message.is_lost => "lost",
         Kind::Message(_) => "message",

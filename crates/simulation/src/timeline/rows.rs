@@ -4,9 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coracle_base::exact_duration;
 use coracle_node_driver::trace::{TraceEntry, TraceKind};
-use coracle_runtime::FaultTarget;
-use coracle_runtime::activity::{Contents, DiskCall, DiskOperation, Loss, LossKind, Message};
+use coracle_runtime::activity::{
+    Contents, DiskCall, DiskOperation, Loss, LossKind, Message, StoreCall, StoreOutcome,
+};
+use coracle_runtime::{FaultTarget, StoreMishap};
 use coracle_why::{line, pluralize};
 
 use super::{Change, Moment, Observation, Observed, Timeline, pod_of};
@@ -15,7 +18,7 @@ use crate::report::Detail;
 /// The number of lines that an excerpt shows after each fault or healing, and at the end.
 pub(super) const LINES_AFTER_FAULT: usize = 4;
 pub(super) const LINES_AT_END: usize = 30;
-/// The number of messages and disk calls that it shows before each fault, and at the end.
+/// The number of messages and other calls that it shows before each fault, and at the end.
 const CALLS_BEFORE_FAULT: usize = 4;
 const CALLS_AT_END: usize = 10;
 
@@ -53,8 +56,9 @@ pub(super) enum Kind<'a> {
     Output,
     /// A pod is placed, or a container starts or ends.
     Lifecycle,
-    Disk,
-    /// A disk call has failed, or a change is lost.
+    /// A call to a disk or a store.
+    Storage,
+    /// Such a call has failed, or a change is lost.
     Damage,
     Message(&'a Message),
 }
@@ -125,7 +129,14 @@ impl<'a> Row<'a> {
                 let text = format!("{}: failed", disk_text(call));
                 Self::new(moment, Kind::Damage, &call.pod, &text)
             }
-            Observed::Disk(call) => Self::new(moment, Kind::Disk, &call.pod, &disk_text(call)),
+            Observed::Disk(call) => Self::new(moment, Kind::Storage, &call.pod, &disk_text(call)),
+            Observed::Store(call) => {
+                let kind = match call.outcome {
+                    StoreOutcome::Succeeded(_) | StoreOutcome::Rejected(_) => Kind::Storage,
+                    StoreOutcome::Failed(_) | StoreOutcome::Canceled => Kind::Damage,
+                };
+                Self::new(moment, kind, &call.pod, &store_text(call))
+            }
             Observed::Loss { target, loss } => {
                 Self::new(moment, Kind::Damage, target, &loss_text(loss))
             }
@@ -144,7 +155,7 @@ impl<'a> Row<'a> {
     }
 
     fn is_call(&self) -> bool {
-        matches!(self.kind, Kind::Disk | Kind::Message(_))
+        matches!(self.kind, Kind::Storage | Kind::Message(_))
     }
 
     pub(super) fn omission(&self) -> Option<String> {
@@ -186,7 +197,33 @@ fn disk_text(call: &DiskCall) -> String {
         DiskOperation::Rename { to } => format!("rename {file} to {to}"),
         DiskOperation::Remove => format!("remove {file}"),
         DiskOperation::Sync => format!("sync {file}"),
+        DiskOperation::Access => format!("access {file}"),
     }
+}
+
+/// What the faults did comes first, because an excerpt shortens long lines.
+fn store_text(call: &StoreCall) -> String {
+    let mut parts = Vec::new();
+    if !call.delay.is_zero() {
+        parts.push(format!("({} late)", exact_duration(call.delay)));
+    }
+    match (&call.outcome, call.mishap) {
+        (StoreOutcome::Failed(_), Some(StoreMishap::LostReply)) => {
+            parts.push("(reply lost)".to_owned());
+        }
+        (StoreOutcome::Failed(_), Some(_)) => parts.push("(not run)".to_owned()),
+        (StoreOutcome::Canceled, _) => parts.push("(abandoned)".to_owned()),
+        _ => {}
+    }
+    parts.push(call.text.clone());
+    match &call.outcome {
+        StoreOutcome::Succeeded(result) if !result.is_empty() => parts.push(format!("-> {result}")),
+        StoreOutcome::Rejected(error) | StoreOutcome::Failed(error) => {
+            parts.push(format!("-> error: {error}"));
+        }
+        _ => {}
+    }
+    parts.join(" ")
 }
 
 fn loss_text(Loss { file, kind }: &Loss) -> String {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_runtime::{
-    DatabaseConnection, DatabaseError, DatabaseFuture, SqlCounters, SqlRows, SqlValue,
+    DatabaseConnection, DatabaseError, DatabaseFuture, SqlCounters, SqlRows, SqlValue, StoreMishap,
 };
 use tokio::time::{Instant, sleep};
 
@@ -26,6 +26,8 @@ pub struct Connection {
     counters: SqlCounters,
     /// Set while the row counters are withheld, because they may reveal a commit that is not durable.
     has_unconfirmed_counters: bool,
+    /// What an injected fault does to the next request.
+    mishap: Option<StoreMishap>,
 }
 
 impl Connection {
@@ -47,6 +49,7 @@ impl Connection {
             tracker: Tracker::default(),
             counters: SqlCounters::default(),
             has_unconfirmed_counters: false,
+            mishap: None,
         })
     }
 
@@ -104,6 +107,7 @@ impl Connection {
 
     async fn send(&mut self, request: Request, control: Control) -> Result<Output, DatabaseError> {
         self.counters.cpu_nanos = 0;
+        let mut mishap = self.mishap.take();
         let frame = Frame::new(&request);
         drop(request);
         if frame.size() > REQUEST_BYTES_MAX {
@@ -122,17 +126,38 @@ impl Connection {
                 None => Link::open(&self.gateway, &self.profile, began + OPEN_TIMEOUT).await?,
             };
             self.tracker.sending(call);
-            let mut reply = link.exchange(&frame).await;
+            let mut reply = match mishap {
+                None => link.exchange(&frame).await,
+                Some(mishap) => Box::pin(interrupt(&mut link, &frame, mishap)).await,
+            };
             self.link = reply.continues_session().then_some(link);
             if let Reply::Ran(ran) = &mut reply {
                 self.counters = ran.counters;
                 self.has_unconfirmed_counters = !ran.is_confirmed;
                 self.profile.settings.append(&mut ran.settings);
             }
-            match self.tracker.replied(call, reply, began.elapsed()) {
+            // A refusal stands for an outage that outlasts all further attempts.
+            let waited = match mishap.take() {
+                Some(StoreMishap::Refusal) => OPEN_TIMEOUT,
+                _ => began.elapsed(),
+            };
+            match self.tracker.replied(call, reply, waited) {
                 Step::Send(_) => sleep(RETRY).await,
                 Step::Return(result) => return result,
             }
+        }
+    }
+}
+
+/// Returns the reply of a session that an injected fault ends during this request.
+async fn interrupt(link: &mut Link, request: &Frame, mishap: StoreMishap) -> Reply {
+    let reason = StoreMishap::REASON.to_owned();
+    match mishap {
+        StoreMishap::Refusal => Reply::Ended(reason),
+        StoreMishap::LostRequest => Reply::Lost(reason),
+        StoreMishap::LostReply => {
+            link.exchange(request).await;
+            Reply::Lost(reason)
         }
     }
 }
@@ -160,6 +185,14 @@ impl DatabaseConnection for Connection {
 
     fn counters(&self) -> SqlCounters {
         self.counters
+    }
+
+    fn would_commit(&self, sql: &str) -> bool {
+        self.tracker.would_commit(sql)
+    }
+
+    fn inject(&mut self, mishap: StoreMishap) {
+        self.mishap = Some(mishap);
     }
 }
 

@@ -63,7 +63,8 @@ impl Metered {
         let Self::Directory(Some(meter)) = self else {
             return None;
         };
-        Some(meter.skeleton()?.list(file_of(descriptor)))
+        let directory = file_of(descriptor);
+        meter.on_replicated(directory, |skeleton| skeleton.list(directory))
     }
 
     /// Returns a reader for this descriptor, which must be a readable file.

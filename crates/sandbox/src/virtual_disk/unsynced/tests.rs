@@ -250,6 +250,27 @@ fn appends_survive_as_a_prefix() {
     check(program, &expected);
 }
 
+/// A database's header can then describe pages beyond the end of its file.
+#[test]
+fn an_overwrite_can_survive_without_an_earlier_growth_unless_that_was_synced() {
+    let grow = |disk: &mut Disk| {
+        disk.create_old("f", 1_024);
+        disk.resize("f", 2_048);
+    };
+    let unsynced = |disk: &mut Disk| {
+        grow(disk);
+        disk.write("f", 0..512, b'n');
+    };
+    let grown = ["f=o1024\u{0}1024", "f=n512o512\u{0}1024"];
+    check(unsynced, &[["f=o1024", "f=n512o512"], grown].concat());
+    let synced = |disk: &mut Disk| {
+        grow(disk);
+        disk.sync("f");
+        disk.write("f", 0..512, b'n');
+    };
+    check(synced, &grown);
+}
+
 #[test]
 fn a_file_that_is_rewritten_in_place_can_be_empty() {
     let program = |disk: &mut Disk| {

@@ -139,8 +139,9 @@ fn read_directory(guest: &PodGuest, fd: i32, cookie: u64, capacity: u32) -> Resu
     let Some(Descriptor::Dir(dir)) = guest.module_files.descriptor(fd) else {
         return Err(Errno::Badf.into());
     };
-    if let Some(skeleton) = guest.module_files.meter(fd).and_then(Meter::skeleton) {
-        let completed = skeleton.complete(&dir.dir);
+    let complete =
+        |meter: &Meter| meter.on_replicated(&dir.dir, |skeleton| skeleton.complete(&dir.dir));
+    if let Some(completed) = guest.module_files.meter(fd).and_then(complete) {
         completed.map_err(|error| error_of(guest, &error))?;
     }
     let first = usize::try_from(cookie).unwrap_or(usize::MAX);
