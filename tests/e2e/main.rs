@@ -6,7 +6,8 @@
 //! write one.
 //!
 //! If the first argument is `endure`, the binary runs the hour-long endurance test (`endurance.rs`)
-//! instead. If it is `small-machine`, it runs `resources/budgets/small_machine.rs`.
+//! instead. If it is `small-machine`, it runs `resources/budgets/small_machine.rs`, and if it is
+//! `owner`, the random sequences of commands in `owner.rs`.
 
 use std::process::ExitCode;
 
@@ -21,6 +22,7 @@ mod harness;
 mod images;
 mod membership;
 mod networking;
+mod owner;
 mod resources;
 mod testing;
 mod what_works_where;
@@ -43,6 +45,7 @@ const SMOKE_TESTS: &[&str] = &[
 fn main() -> ExitCode {
     match std::env::args().nth(1).as_deref() {
         Some(endurance::COMMAND) => return endurance::run(),
+        Some(owner::COMMAND) => return owner::run(),
         Some(small_machine::COMMAND) => return small_machine::run(),
         Some(what_works_where::COMMAND) => return what_works_where::run_column(),
         _ => {}
