@@ -170,6 +170,7 @@ async fn prepare(connection: &Connection, scope: Scope) -> Result<Vec<String>> {
         match response.status() {
             // The member runs an earlier version, as it does during an upgrade.
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE => {
+                note("warning: the member does not report whether its pods have saved their data");
                 Ok(StopReport::default())
             }
             _ => connection::decode::<PrepareShutdown>(response),
