@@ -55,6 +55,10 @@ fn up_and_down_start_and_stop_the_example_and_keep_its_state() {
         .coracle(&["keys", "rotate", "--data-dir", "data"])
         .ok();
     assert!(rotated.starts_with("The data in data is encrypted with a new key.\n"));
+    // The other two lines name key files, whose names are random.
+    assert_eq!(rotated.lines().count(), 3, "{rotated}");
+    assert!(rotated.contains("\nKeep a copy of "), "{rotated}");
+    assert!(rotated.contains("\nThe old key stays in "), "{rotated}");
     cluster.start(&[]);
     comes_back(&cluster, &before);
     let down = cluster

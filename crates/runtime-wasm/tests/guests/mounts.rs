@@ -309,7 +309,7 @@ fn a_program_that_swaps_links_gets_no_guest_into_a_protected_directory() {
     fs::write(node.path().join("inside/secret"), "inside").unwrap();
     symlink("data", node.path().join("outside")).unwrap();
     let mut looks = ContainerSpec {
-        args: vec!["look".to_owned(), "3000".to_owned()],
+        args: vec!["look".to_owned(), "10000".to_owned()],
         mounts: vec![mount("home", "/data")],
         ..spec("wasi2")
     };
