@@ -1,53 +1,17 @@
 //! Claims of the class `replicated`, written by a real guest, with default settings.
 
-use std::time::Duration;
-
 use coracle::api::json::items;
 use coracle::api::typed::PersistentVolume;
 use coracle::api::{Method, Request, UserInfo};
-use coracle::function::Context;
 use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition};
 use coracle_test_targets::needs_wasm_targets;
 use coracle_volume::placement::NodeState;
 use coracle_volume::{ReplicatedVolume, placement_annotations};
-use serde_json::{Value, json};
+use serde_json::json;
 
+use crate::support::claims::*;
 use crate::support::component::component;
 use crate::support::waiting::eventually;
-
-const IMAGE: &str = "example.com/notes:1";
-const PODS: &str = "/api/v1/namespaces/default/pods";
-/// A timeout that nothing here should reach. It is far below the six minutes after which the node
-/// lifecycle replaces a pod.
-const TIMEOUT: Duration = Duration::from_mins(1);
-/// The promised time until a replacement serves.
-const FAILOVER: Duration = Duration::from_secs(20);
-/// How long one request may take. A request to a lost node may never be answered.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-fn claim(size: &str) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
-        "spec": {"storageClassName": "replicated", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}},
-    })
-}
-
-fn workload(kind: &str, replicas: u32, version: &str) -> Value {
-    let labels = json!({"app": "notes"});
-    let pod = json!({
-        "terminationGracePeriodSeconds": 1,
-        "containers": [{
-            "name": "main", "image": IMAGE, "ports": [{"containerPort": 8080}],
-            "env": [{"name": "VERSION", "value": version}],
-            "volumeMounts": [{"name": "data", "mountPath": "/data"}],
-        }],
-        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
-    });
-    json!({
-        "apiVersion": "apps/v1", "kind": kind, "metadata": {"name": "notes"},
-        "spec": {"replicas": replicas, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}},
-    })
-}
 
 fn members(count: u64) -> ClusterBuilder {
     Cluster::builder()
@@ -56,111 +20,18 @@ fn members(count: u64) -> ClusterBuilder {
         .image(IMAGE, component("notes"))
 }
 
-/// Starts a cluster whose workload has written the word `first`.
-async fn with_notes(builder: ClusterBuilder, kind: &str) -> Cluster {
-    let cluster = builder.start().await.unwrap();
-    let service = json!({
-        "apiVersion": "v1", "kind": "Service", "metadata": {"name": "notes"},
-        "spec": {"selector": {"app": "notes"}, "ports": [{"port": 80, "targetPort": 8080}]},
-    });
-    for object in [service, claim("4Mi"), workload(kind, 1, "1")] {
-        cluster.apply(&object).await.unwrap();
-    }
-    until_served(&cluster, "", TIMEOUT).await;
-    add(&cluster, "first").await;
-    cluster
-}
-
-async fn get(cluster: &Cluster, path: &str) -> Value {
-    let request = Request::new(Method::Get, path, UserInfo::default());
-    cluster.request(request).await.value()
-}
-
-async fn fetch(cluster: &Cluster, path: &str) -> Option<String> {
-    let request = http::Request::get(format!("http://notes/{path}"));
-    let request = request.body(String::new()).unwrap();
-    let response = cluster.http_client().fetch(request).await.ok()?;
-    let text = String::from_utf8_lossy(response.body()).into_owned();
-    response.status().is_success().then_some(text)
-}
-
-async fn add(cluster: &Cluster, word: &str) {
-    let notes = fetch(cluster, &format!("add/{word}")).await;
-    assert!(notes.is_some(), "{word} is not acknowledged");
-}
-
-async fn until_served(cluster: &Cluster, words: &str, limit: Duration) {
-    eventually(&format!("{words:?} is served"), limit, async || {
-        let notes = tokio::time::timeout(REQUEST_TIMEOUT, fetch(cluster, "")).await;
-        let notes = notes.ok()??;
-        notes.lines().eq(words.split_whitespace()).then_some(())
-    })
-    .await;
-}
-
-/// Waits until the only pod runs on a member that `accepts` accepts, and returns that member.
-async fn until_runs_on(cluster: &Cluster, accepts: impl Fn(u64) -> bool) -> u64 {
-    eventually("the pod runs there", TIMEOUT, async || {
-        let pods = get(cluster, PODS).await;
-        let [pod] = items(&pods, "items") else {
-            return None;
-        };
-        let node = pod["spec"]["nodeName"].as_str()?;
-        let member = node.strip_prefix("node-")?.parse().ok()?;
-        (pod["status"]["phase"] == "Running" && accepts(member)).then_some(member)
-    })
-    .await
-}
-
-async fn patch_node(cluster: &Cluster, member: u64, spec: Value) {
-    let path = format!("/api/v1/nodes/node-{member}");
-    let request = Request::new(Method::Patch, path, UserInfo::default())
-        .json(json!({"spec": spec}))
-        .content_type("application/merge-patch+json");
-    assert!(cluster.request(request).await.is_success());
-}
-
-/// Cordons every node but one and evicts the pod, until the pod runs on that one.
-async fn drain_to(cluster: &Cluster, target: u64) {
-    for member in cluster.members() {
-        patch_node(cluster, member, json!({"unschedulable": member != target})).await;
-    }
-    let pods = get(cluster, PODS).await;
-    let pod = items(&pods, "items")[0]["metadata"]["name"]
-        .as_str()
-        .unwrap();
-    if items(&pods, "items")[0]["spec"]["nodeName"] != format!("node-{target}") {
-        cluster.evict_pod(pod).await.unwrap();
-    }
-    until_runs_on(cluster, |member| member == target).await;
-}
-
-async fn survives_the_loss_of_its_member(kind: &str) {
-    let directory = tempfile::tempdir().unwrap();
-    let cluster = with_notes(members(3).data_dir(directory.path().join("data")), kind).await;
-    let lost = until_runs_on(&cluster, |_| true).await;
-    cluster.member(lost).kill();
-    until_served(&cluster, "first", FAILOVER).await;
-    add(&cluster, "second").await;
-
-    cluster.member(lost).start().await.unwrap();
-    drain_to(&cluster, lost).await;
-    until_served(&cluster, "first second", TIMEOUT).await;
-    cluster.shutdown().await;
-}
-
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 async fn a_deployment_fails_over_and_the_lost_member_catches_up() {
-    survives_the_loss_of_its_member("Deployment").await;
+    survives_the_loss_of_its_member(members(3), "Deployment").await;
 }
 
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 async fn a_stateful_set_fails_over_and_the_lost_member_catches_up() {
-    survives_the_loss_of_its_member("StatefulSet").await;
+    survives_the_loss_of_its_member(members(3), "StatefulSet").await;
 }
 
 #[needs_wasm_targets]
@@ -249,48 +120,6 @@ async fn the_size_is_enforced_and_grows_and_a_new_claim_of_the_same_name_is_empt
     }
     until_served(&cluster, "", TIMEOUT).await;
     cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_function_saves_to_a_claim_of_either_class_when_all_members_shut_down() {
-    /// Saves only when it is told to stop.
-    async fn saver(context: Context) -> std::io::Result<()> {
-        let saved = context.read_to_string("/data/state").await;
-        context.log(format_args!("found {:?}", saved.unwrap_or_default()));
-        context.termination().await;
-        context.write("/data/state", "saved").await
-    }
-
-    for class in ["local", "replicated"] {
-        let directory = tempfile::tempdir().unwrap();
-        let mut claim = claim("4Mi");
-        claim["spec"]["storageClassName"] = class.into();
-        let mut set = workload("StatefulSet", 1, "1");
-        set["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = 30.into();
-
-        for expected in ["", "saved"] {
-            let builder = Cluster::builder().members(3).function(IMAGE, saver);
-            let cluster = builder
-                .data_dir(directory.path().join("data"))
-                .start()
-                .await
-                .unwrap();
-            for object in [&claim, &set] {
-                cluster.apply(object).await.unwrap();
-            }
-            eventually(
-                &format!("the pod finds {expected:?} on {class}"),
-                TIMEOUT,
-                async || {
-                    let log = cluster.logs("pod/notes-0").read().await.ok()?;
-                    let found = format!("found {expected:?}");
-                    log.iter().any(|line| line.text == found).then_some(())
-                },
-            )
-            .await;
-            cluster.shutdown().await;
-        }
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,8 @@
-//! Helpers that several of these tests share.
+//! Helpers that several of these tests share, some also with the acceptance suite.
 
+pub(crate) mod claims;
 pub(crate) mod component;
+pub(crate) mod plugins;
 pub(crate) mod replay;
+pub(crate) mod virtual_time;
 pub(crate) mod waiting;

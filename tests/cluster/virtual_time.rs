@@ -8,42 +8,8 @@ use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind, Script};
 use serde_json::{Value, json};
 
+use crate::support::virtual_time::{REAL_TIME_MAX, deployment, pods, read, virtual_cluster};
 use crate::support::waiting::eventually;
-
-/// The real time allowed for a virtual hour in a debug build on a busy machine. A test that
-/// actually sleeps exceeds it.
-const REAL_TIME_MAX: Duration = Duration::from_secs(20);
-
-fn virtual_cluster() -> ClusterBuilder {
-    Cluster::builder().clock(ClusterClock::Virtual).seed(7)
-}
-
-fn deployment(name: &str, replicas: u32) -> String {
-    json!({
-        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
-        "spec": {
-            "replicas": replicas,
-            "selector": {"matchLabels": {"app": name}},
-            "template": {
-                "metadata": {"labels": {"app": name}},
-                "spec": {"containers": [{"name": "main", "image": format!("example.com/{name}:1")}]},
-            },
-        },
-    })
-    .to_string()
-}
-
-async fn read(cluster: &Cluster, path: &str) -> Value {
-    cluster
-        .request(Request::new(Method::Get, path, UserInfo::default()))
-        .await
-        .value()
-}
-
-async fn pods(cluster: &Cluster) -> Vec<Value> {
-    let list = read(cluster, "/api/v1/namespaces/default/pods").await;
-    list["items"].as_array().cloned().unwrap_or_default()
-}
 
 /// Returns the default objects that depend on no option, without their UIDs, revisions and times.
 async fn common_objects(builder: ClusterBuilder) -> Vec<Value> {
@@ -462,13 +428,13 @@ async fn virtual_time_needs_a_runtime_of_one_thread() {
 mod autoscalers;
 mod databases;
 mod disk_faults;
-mod guests;
 mod isolation;
 mod machine_faults;
 mod modules;
 mod network;
 mod network_faults;
 mod plans;
+mod pod_interfaces;
 mod replay;
 mod stores;
 mod webhooks;

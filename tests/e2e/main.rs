@@ -30,16 +30,12 @@ mod workloads;
 
 use resources::budgets::small_machine;
 
-/// The tests that a plain `cargo test` runs: one for each use of Coracle that the README lists.
+/// The tests that `cargo test --workspace` runs.
 const SMOKE_TESTS: &[&str] = &[
     // Three laptops.
     "membership::machines::a_suspended_leader_is_replaced_and_follows_when_it_resumes",
     // A Rust host.
     "guests::shop::a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule",
-    // YAML over HTTP.
-    "api::manifests::the_curl_lines_of_the_readme_apply_and_delete_a_file",
-    // A cluster inside a test.
-    "workloads::behaviors::pods_behave_on_the_scripted_runtime",
 ];
 
 fn main() -> ExitCode {
@@ -65,5 +61,5 @@ fn main() -> ExitCode {
         workloads::MODULES,
         &[what_works_where::TESTS, harness::mask::TESTS],
     ];
-    harness::run(&subjects.concat(), SMOKE_TESTS)
+    harness::run(&subjects.concat(), Some(SMOKE_TESTS))
 }

@@ -1,6 +1,5 @@
 //! The life cycle of pods on any runtime.
 
-pub(crate) mod behaviors;
 pub(crate) mod functions;
 pub(crate) mod graceful;
 pub(crate) mod pods;
@@ -9,7 +8,6 @@ pub(crate) mod scale_to_zero;
 pub(crate) mod sessions;
 
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
-    behaviors::TESTS,
     functions::TESTS,
     graceful::TESTS,
     pods::TESTS,

@@ -78,6 +78,8 @@ fn every_dependency_is_used() {
 fn targets_built_without_tests_have_none() {
     let metadata = Metadata::read();
     let targets = metadata.members().flat_map(|package| &package.targets);
+    // The CLI's unit tests have a target of their own.
+    let targets = targets.filter(|target| target.name != "coracle_cli");
     for target in
         targets.filter(|target| !target.tested && !target.name.starts_with("build-script"))
     {
@@ -151,6 +153,22 @@ fn features(arguments: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
+fn the_readmes_second_command_rebuilds_nothing_after_the_first() {
+    let twice = &features(&["--edges=no-dev"]) - &features(&[]);
+    assert!(twice.is_empty(), "`cargo test` adds features to {twice:#?}");
+    let metadata = Metadata::read();
+    let is_default = |name: &str| matches!(name, "coracle-cli" | "coracle-features");
+    for package in metadata.members().filter(|one| is_default(&one.name)) {
+        let has_unit_tests = package.targets.iter().any(|one| one.library && one.tested);
+        assert!(
+            !has_unit_tests,
+            "`cargo test` builds {} again",
+            package.name
+        );
+    }
+}
+
+#[test]
 fn the_tests_rebuild_no_third_party_crate_after_the_readmes_first_command() {
     let mut twice = &features(&["--edges=no-dev"]) - &features(&["--workspace"]);
     // The tests add `client` to the first three, and `descriptions` to the CLI.
@@ -168,11 +186,11 @@ fn the_tests_rebuild_no_third_party_crate_after_the_readmes_first_command() {
 }
 
 #[test]
-fn the_readmes_first_command_builds_no_kubernetes_client() {
-    for line in features(&["--edges=no-dev"]) {
+fn the_readmes_commands_build_no_kubernetes_client() {
+    for line in features(&[]) {
         let is_heavy = ["kube", "k8s-openapi", "schemars"]
             .iter()
             .any(|name| line.starts_with(name));
-        assert!(!is_heavy, "`cargo run` builds {line}");
+        assert!(!is_heavy, "`cargo run` or `cargo test` builds {line}");
     }
 }

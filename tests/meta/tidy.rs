@@ -255,9 +255,11 @@ fn no_test_sleeps_in_real_time() {
         .into_iter()
         .filter(|path| {
             is_test(path)
-                && !path.starts_with("tests/e2e/")
+                && !path.contains("/e2e/")
                 && !path.contains("/programs/")
                 && !path.ends_with("/support/waiting.rs")
+                // Its host function is slow on purpose, if a test asks for that.
+                && !path.ends_with("/support/plugins.rs")
                 && !read(path).contains("start_paused = true")
         })
         .collect();

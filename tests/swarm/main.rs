@@ -19,6 +19,7 @@ mod nodes;
 mod placement;
 mod policies;
 mod rollouts;
+mod runs;
 mod scale;
 mod seeds;
 mod storage;

@@ -3,56 +3,7 @@
 //!
 //! `CORACLE_SWARM_SEED=7` runs that seed alone; `CORACLE_SWARM_SEEDS=1000` runs that many.
 
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
-
-use coracle_swarm::{Totals, seeds};
-
-/// The default number of seeds.
-const SEEDS: u64 = 100;
-/// How many of the seeds a plain `cargo test` runs. A slow test runs the others.
-const QUICK_SEEDS: usize = 3;
-
-fn seeds() -> Vec<u64> {
-    let number = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .and_then(|text| text.parse::<u64>().ok())
-    };
-    let all = 1..=number("CORACLE_SWARM_SEEDS").unwrap_or(SEEDS);
-    number("CORACLE_SWARM_SEED").map_or_else(|| all.collect(), |seed| vec![seed])
-}
-
-/// Runs seeds on every core; each run is on one thread.
-fn run(seeds: &[u64]) -> Totals {
-    let next = AtomicU64::new(0);
-    let totals = Mutex::new(Totals::default());
-    let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    std::thread::scope(|scope| {
-        for _ in 0..threads.min(seeds.len()) {
-            scope.spawn(|| {
-                while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-                    let report = seeds::run(*seed);
-                    assert!(report.elapsed >= seeds::PHASE, "{report}");
-                    assert!(
-                        report.operations >= seeds::OPERATIONS && report.faults >= seeds::FAULTS,
-                        "{report}"
-                    );
-                    let mut totals = totals.lock().unwrap();
-                    *totals = totals.plus(&report.totals);
-                }
-            });
-        }
-    });
-    totals.into_inner().unwrap()
-}
-
-#[test]
-fn the_cluster_survives_the_faults_of_the_first_seeds() {
-    let mut seeds = seeds();
-    seeds.truncate(QUICK_SEEDS);
-    run(&seeds);
-}
+use crate::runs::{QUICK_SEEDS, SEEDS, run, seeds};
 
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
@@ -146,6 +97,6 @@ fn a_run_of_a_cron_job_starts_once_although_the_next_leaders_clock_is_behind() {
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_late_status_does_not_revive_a_pod_that_a_failover_has_replaced() {
     for seed in [449, 467] {
-        seeds::Plan::claims(seed).run();
+        coracle_swarm::seeds::Plan::claims(seed).run();
     }
 }

@@ -7,25 +7,26 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
 
-mod args;
-mod background;
-mod caller;
-mod command;
-mod compose;
-mod connection;
-mod descriptions;
-mod docker;
-mod failure;
-mod full_disk;
-mod help;
-mod image_volumes;
-mod kubeconfig;
-mod manifest;
-mod member_options;
-mod output;
-mod progress;
-mod server_file;
-mod terminal;
+// `tests/unit.rs` imports these modules.
+pub(crate) mod args;
+pub(crate) mod background;
+pub(crate) mod caller;
+pub(crate) mod command;
+pub(crate) mod compose;
+pub(crate) mod connection;
+pub(crate) mod descriptions;
+pub(crate) mod docker;
+pub(crate) mod failure;
+pub(crate) mod full_disk;
+pub(crate) mod help;
+pub(crate) mod image_volumes;
+pub(crate) mod kubeconfig;
+pub(crate) mod manifest;
+pub(crate) mod member_options;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod server_file;
+pub(crate) mod terminal;
 
 /// The images built into the binary, by name: two releases of the example service.
 pub const BUILTIN_IMAGES: &[(&str, &[u8])] = &[

@@ -322,49 +322,6 @@ async fn a_grant_lasts_as_long_as_a_version_has_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_traps_or_exceeds_a_limit_fails_alone() {
-    let cluster = virtual_cluster(1).await;
-    let limited = pricing(&cluster, priced(2)).timeout(Duration::from_millis(20));
-    let plugin = limited.deploy().await.unwrap();
-    for _ in 0..3 {
-        for (count, kind) in [
-            (TRAP, CallErrorKind::Trap),
-            (GROW_128_MIB, CallErrorKind::OutOfMemory),
-            (SPIN, CallErrorKind::Timeout),
-        ] {
-            assert_eq!(quote(&plugin, count).await.unwrap_err().kind(), kind);
-        }
-    }
-    assert_eq!(quote(&plugin, CALLS).await.unwrap(), 1);
-    assert_eq!(quote(&plugin, CALLS).await.unwrap(), 1);
-    let pods = labeled(&cluster, "/api/v1", "pods").await;
-    assert_eq!(pods[0]["status"]["containerStatuses"][0]["restartCount"], 0);
-
-    let generous = pricing(&cluster, priced(2)).memory(256 << 20).fuel(100_000);
-    generous.deploy().await.unwrap();
-    assert!(quote(&plugin, GROW_128_MIB).await.is_ok());
-    let error = quote(&plugin, SPIN).await.unwrap_err();
-    assert_eq!(error.kind(), CallErrorKind::OutOfFuel);
-    cluster.shutdown().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn fuel_is_counted_only_if_the_host_asks_for_it() {
-    let cluster = virtual_cluster(1).await;
-    let plugin = pricing(&cluster, priced(2)).deploy().await.unwrap();
-    let fuel = async || {
-        let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
-        call.metered().await.unwrap().usage.fuel
-    };
-    assert_eq!(fuel().await, None);
-
-    let counted = pricing(&cluster, priced(2)).fuel(u64::MAX);
-    counted.deploy().await.unwrap();
-    assert!(fuel().await > Some(0));
-    cluster.shutdown().await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn hundreds_of_calls_that_each_use_their_memory_wait_for_the_host_at_once() {
     let cluster = virtual_cluster(1).await;
     let builder = pricing(&cluster, STOCKED).grant(STOCK).memory(1 << 20);

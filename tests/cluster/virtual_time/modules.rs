@@ -1,5 +1,4 @@
-//! Core modules in a whole cluster: their volumes, their variables, their share of a virtual core,
-//! and their seeded randomness.
+//! Core modules in a whole cluster: their volumes, their variables, and their seeded randomness.
 
 use coracle_test_targets::needs_wasm_targets;
 use k8s_openapi::api::core::v1::Pod;
@@ -7,34 +6,7 @@ use kube::api::{Api, LogParams};
 
 use super::*;
 use crate::support::component::program;
-
-/// Grows by 16 pages (1 MiB) `steps` times, and then sleeps for a day.
-fn grows(steps: u32) -> String {
-    format!(
-        r#"(module
-            (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
-            (memory (export "memory") 1)
-            (func (export "_start") (local $i i32)
-                (loop $again
-                    (if (i32.eq (memory.grow (i32.const 16)) (i32.const -1)) (then unreachable))
-                    (local.set $i (i32.add (local.get $i) (i32.const 1)))
-                    (br_if $again (i32.lt_u (local.get $i) (i32.const {steps}))))
-                (i64.store (i32.const 24) (i64.const 86400000000000))
-                (drop (call $poll (i32.const 0) (i32.const 64) (i32.const 1) (i32.const 128)))))"#
-    )
-}
-
-/// Runs this many million instructions and exits.
-fn counts(millions: u32) -> String {
-    format!(
-        r#"(module (func (export "_start") (local $i i32)
-            (loop $again
-                (local.set $i (i32.add (local.get $i) (i32.const 1)))
-                (br_if $again (i32.lt_u (local.get $i) (i32.const {turns}))))))"#,
-        // The loop's body takes eight instructions.
-        turns = millions * 1_000_000 / 8,
-    )
-}
+use crate::support::virtual_time::{check_end, run, start};
 
 /// Prints its environment, and the file `greeting` of its first volume.
 const READS: &str = r#"(module
@@ -92,41 +64,6 @@ const WRITES: &str = r#"(module
         (i32.store (i32.const 0) (i32.const 128))
         (i32.store (i32.const 4) (i32.const 28))
         (if (call $write (i32.load (i32.const 40)) (i32.const 0) (i32.const 1) (i32.const 16)) (then unreachable))))"#;
-
-async fn start(images: &[(&str, &str)]) -> Cluster {
-    let cluster = virtual_cluster().nodes(1).start().await.unwrap();
-    for (name, text) in images {
-        cluster.add_image(name, text.as_bytes()).unwrap();
-    }
-    cluster
-}
-
-/// Creates a pod that never restarts. `spec` has its other fields, in YAML's flow style.
-async fn run(cluster: &Cluster, name: &str, spec: &str) {
-    let pod = format!(
-        "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{restartPolicy: Never, {spec}}}}}"
-    );
-    cluster.apply(&pod).await.unwrap();
-}
-
-/// Checks that a pod reaches a phase after `seconds`, allowing one extra second for startup and the
-/// status update.
-async fn check_end(cluster: &Cluster, name: &str, phase: &str, seconds: u64) {
-    let started = cluster.now();
-    cluster
-        .wait_for(
-            &format!("pod/{name}"),
-            &format!("phase={phase}"),
-            Duration::from_hours(2),
-        )
-        .await
-        .unwrap();
-    let passed = cluster.now().duration_since(started).unwrap();
-    assert!(
-        (seconds..=seconds + 1).contains(&passed.as_secs()),
-        "{name} took {passed:?}"
-    );
-}
 
 async fn log(cluster: &Cluster, name: &str) -> String {
     Api::<Pod>::default_namespaced(cluster.client())
@@ -187,83 +124,6 @@ async fn a_config_map_is_read_only() {
     assert_eq!(
         pods(&cluster).await[0]["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"],
         134
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn containers_share_the_cpu_and_the_memory_of_their_pod() {
-    let cluster = start(&[("counts", &counts(21)), ("grows", &grows(6))]).await;
-    for (image, limits) in [("counts", "cpu: 500m"), ("grows", "memory: 10Mi")] {
-        let containers = format!("[{{name: a, image: {image}}}, {{name: b, image: {image}}}]");
-        run(
-            &cluster,
-            image,
-            &format!("resources: {{limits: {{{limits}}}}}, containers: {containers}"),
-        )
-        .await;
-    }
-    // Two runs of two core-seconds take eight seconds at half a core.
-    check_end(&cluster, "counts", "Succeeded", 8).await;
-    let grows = read(&cluster, "/api/v1/namespaces/default/pods/grows").await;
-    assert_eq!(grows["status"].to_string().matches("OOMKilled").count(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn instructions_take_time_and_more_of_it_with_less_cpu() {
-    // 21 million instructions take a little over two core-seconds.
-    let cluster = start(&[("counts", &counts(21))]).await;
-    for (name, limits, seconds) in [
-        ("whole", "", 2),
-        ("quarter", "cpu: 250m", 8),
-        ("rated", "coracle.dev/fuel-per-second: 4M", 5),
-    ] {
-        run(
-            &cluster,
-            name,
-            &format!(
-                "containers: [{{name: c, image: counts, resources: {{limits: {{{limits}}}}}}}]"
-            ),
-        )
-        .await;
-        check_end(&cluster, name, "Succeeded", seconds).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_deployment_of_guests_rolls_out() {
-    let cluster = start(&[
-        ("example.com/web:1", &grows(1)),
-        ("example.com/web:2", &grows(2)),
-    ])
-    .await;
-    cluster.apply(&deployment("web", 3)).await.unwrap();
-    cluster
-        .wait_for("deployment/web", "readyReplicas=3", Duration::from_mins(1))
-        .await
-        .unwrap();
-    cluster
-        .apply(&deployment("web", 3).replace("web:1", "web:2"))
-        .await
-        .unwrap();
-    for condition in ["observedGeneration=2", "updatedReplicas=3", "replicas=3"] {
-        cluster
-            .wait_for("deployment/web", condition, Duration::from_mins(1))
-            .await
-            .unwrap();
-    }
-    let pods = pods(&cluster).await;
-    let staying = pods
-        .iter()
-        .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
-    let found = staying.map(|pod| {
-        json!([
-            pod["spec"]["containers"][0]["image"],
-            pod["status"]["containerStatuses"][0]["ready"]
-        ])
-    });
-    assert_eq!(
-        found.collect::<Vec<_>>(),
-        vec![json!(["example.com/web:2", true]); 3]
     );
 }
 

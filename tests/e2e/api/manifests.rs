@@ -1,84 +1,21 @@
-//! Applying whole files with curl and with `coracle apply`. The YAML reader and writer are compared
-//! with kubectl's.
-
-use std::process::Command;
+//! Applying whole files with `coracle apply`. The YAML reader and writer are compared with
+//! kubectl's.
 
 use coracle_api::codec::yaml;
 use expect_test::expect;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Embedded, User, finish, program};
+use crate::harness::{Cluster, User};
 use crate::tests;
 
 tests! {
-    the_curl_lines_of_the_readme_apply_and_delete_a_file: [Program("curl")],
     apply_and_delete_name_the_file_of_a_mistake: [],
     the_reader_gives_what_kubectl_gives: [CurrentKubectl],
     kubectl_reads_what_the_writer_writes: [CurrentKubectl],
     real_manifests_are_read_and_written_as_by_kubectl: [CurrentKubectl],
 }
 
-const CONFIG: &str = include_str!("../../../examples/web/configmap.yaml");
-const DEPLOYMENT: &str = include_str!("../../../examples/web/deployment.yaml");
 const HEAD: &str = "apiVersion: example.com/v1\nkind: Sample\nmetadata: {name: a}\n";
-
-fn the_curl_lines_of_the_readme_apply_and_delete_a_file() {
-    let cluster = Embedded::up();
-    cluster.write(
-        "web.yaml",
-        &format!("{CONFIG}---\n{DEPLOYMENT}").replace("express-api", "shop"),
-    );
-    let block = include_str!("../../../README.md")
-        .split("```")
-        .find(|block| block.contains("/coracle/v1/apply?"));
-    let lines = block.expect("the README has the lines").lines().skip(1);
-    let (commands, printed): (Vec<&str>, Vec<&str>) =
-        lines.partition(|line| line.starts_with(['$', ' ']));
-    let script = commands
-        .iter()
-        .map(|line| line.trim_start_matches("$ "))
-        .collect::<Vec<_>>()
-        .join("\n");
-    let shell = |script: &str| {
-        let mut bash = Command::new("bash");
-        let coracle = program(cluster.directory());
-        bash.args(["-ec", &format!("coracle() {{ \"$0\" \"$@\"; }}\n{script}")])
-            .arg(coracle.get_program());
-        bash.envs(
-            coracle
-                .get_envs()
-                .filter_map(|(name, value)| Some((name, value?))),
-        );
-        bash.env("KUBECONFIG", cluster.kubeconfig())
-            .env("no_proxy", "*")
-            .current_dir(cluster.directory());
-        finish(bash).ok()
-    };
-    assert_eq!(shell(&script).lines().collect::<Vec<_>>(), printed);
-    let deployment = cluster.get("/apis/apps/v1/namespaces/default/deployments/shop-deployment");
-    assert_eq!(deployment["status"]["availableReplicas"], 4);
-    assert_eq!(
-        shell(&script.replace("v1/apply", "v1/delete"))
-            .matches(" deleted\n")
-            .count(),
-        2
-    );
-    let powerless = shell(&script.replace(
-        "credentials",
-        "credentials --service-account default/default",
-    ));
-    assert_eq!(
-        powerless
-            .matches("User \"system:serviceaccount:default:default\" cannot patch")
-            .count(),
-        2
-    );
-    let anonymous = shell(&script.replace("Authorization", "X-Nothing"));
-    assert!(
-        anonymous.contains("\"code\":403") && anonymous.contains("cannot post path"),
-        "{anonymous}"
-    );
-}
 
 fn apply_and_delete_name_the_file_of_a_mistake() {
     let cluster = Cluster::up();

@@ -27,7 +27,7 @@ pub(crate) struct Docker {
 }
 
 /// The machine's Engine.
-pub(super) const HOST: &str = "unix:///var/run/docker.sock";
+pub(crate) const HOST: &str = "unix:///var/run/docker.sock";
 
 impl Docker {
     /// Returns the machine's Engine with the tests' image, for a node that only this test uses.
@@ -39,12 +39,17 @@ impl Docker {
     /// Returns an Engine for a node that only this test uses.
     #[track_caller]
     pub(crate) fn at(host: &str) -> Self {
-        let docker = Self {
-            node: format!("docker-{}", unique()),
-            host: host.to_owned(),
-        };
+        let docker = Self::without_image(host);
         docker.image(IMAGE, "exec sleep 1000000");
         docker
+    }
+
+    /// Like [`Self::at`], but does not build the tests' image, which needs busybox.
+    pub(crate) fn without_image(host: &str) -> Self {
+        Self {
+            node: format!("docker-{}", unique()),
+            host: host.to_owned(),
+        }
     }
 
     /// Returns the same Engine for another node.

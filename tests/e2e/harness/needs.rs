@@ -22,7 +22,9 @@ pub(crate) enum Need {
     /// kubectl in the server's version. Other versions print different messages and encode objects
     /// differently.
     CurrentKubectl,
-    /// Docker Engine at its default socket, its client, and a static busybox to build images from.
+    /// Docker Engine at its default socket, and its client.
+    DockerEngine,
+    /// The same, and a static busybox to build images from.
     Docker,
     /// Private Docker Engines alongside the machine's, which need `dockerd` and root.
     OwnDocker,
@@ -78,17 +80,17 @@ impl Need {
                     "kubectl 1.36 is not installed",
                 )
             }
-            Self::Docker => missing(
+            Self::DockerEngine => missing(
                 succeeds("docker", &["version"]),
                 "Docker Engine does not respond",
             )
-            .or_else(|| {
+            .or_else(|| missing(!is_redirected(), REDIRECTED)),
+            Self::Docker => Self::DockerEngine.look().or_else(|| {
                 missing(
                     docker::busybox().is_some(),
                     "there is no static busybox (Debian: busybox-static)",
                 )
-            })
-            .or_else(|| missing(!is_redirected(), REDIRECTED)),
+            }),
             Self::OwnDocker => {
                 missing(is_root(), "only root can start a Docker Engine").or_else(|| {
                     missing(

@@ -76,8 +76,8 @@ struct Run {
     turns: Limiter,
     /// Whether an unmet requirement fails a test instead of ignoring it.
     is_strict: bool,
-    /// The full names of the tests that run by default.
-    smoke_tests: &'static [&'static str],
+    /// The full names of the tests that run by default, or `None` if all do.
+    smoke_tests: Option<&'static [&'static str]>,
     /// The running tests and their start times.
     running: Mutex<BTreeMap<String, Instant>>,
     /// The duration, start time and name of each finished test.
@@ -95,8 +95,11 @@ struct Ticket {
 }
 
 /// Runs the tests of these modules according to the process's arguments. `smoke_tests` holds the
-/// full names of those that run by default.
-pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static str]) -> ExitCode {
+/// full names of those that run by default, or `None` if all do.
+pub(crate) fn run(
+    modules: &[&'static [Test]],
+    smoke_tests: Option<&'static [&'static str]>,
+) -> ExitCode {
     let CommandLine { mut usual, others } = CommandLine::parse();
     let is_strict = match std::env::var(REQUIRE).as_deref() {
         Ok("all") => true,
@@ -116,7 +119,7 @@ pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static s
         .copied()
         .flat_map(|module| module.iter().enumerate())
         .collect();
-    for name in smoke_tests {
+    for name in smoke_tests.unwrap_or_default() {
         let exists = tests.iter().any(|(_, test)| test.full_name() == *name);
         assert!(exists, "the smoke test {name} does not exist");
     }
@@ -182,7 +185,9 @@ impl Test {
 
     fn trial(&'static self, run: &Arc<Run>, arguments: &Arguments, ticket: Ticket) -> Trial {
         let name = self.full_name();
-        let is_slow = !run.smoke_tests.contains(&name.as_str());
+        let is_slow = run
+            .smoke_tests
+            .is_some_and(|names| !names.contains(&name.as_str()));
         let selects_ignored = arguments.ignored || arguments.include_ignored;
         if is_slow && !selects_ignored && !arguments.list {
             // libtest-mimic prints no reason for a test with the flag below.

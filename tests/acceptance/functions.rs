@@ -210,21 +210,15 @@ async fn a_function_has_its_arguments_environment_and_log() {
     )
     .await;
     until_terminated(&cluster, "p").await;
-    {
-        let pods =
-            kube::Api::<k8s_openapi::api::core::v1::Pod>::default_namespaced(cluster.client());
-        let log = pods
-            .logs("p", &kube::api::LogParams::default())
-            .await
-            .unwrap();
-        let expected = [
-            "coracle: CPU and memory limits are not enforced for functions",
-            r#"["main", "world"] Some("world") None"#,
-            "default/p on coracle",
-            "Error: the end",
-        ];
-        assert_eq!(log.lines().collect::<Vec<_>>(), expected);
-    }
+    let log = cluster.logs("pod/p").read().await.unwrap();
+    let lines: Vec<String> = log.into_iter().map(|line| line.text).collect();
+    let expected = [
+        "coracle: CPU and memory limits are not enforced for functions",
+        r#"["main", "world"] Some("world") None"#,
+        "default/p on coracle",
+        "Error: the end",
+    ];
+    assert_eq!(lines, expected);
     cluster.shutdown().await;
 }
 

@@ -232,11 +232,7 @@ async fn the_host_reaches_a_service_that_only_another_machine_has() {
     };
     let (first, mut contexts) = with_context_channel(machine(0));
     let first = first.start().await.unwrap();
-    let asked = http::Request::post("/coracle/v1/tokens")
-        .body(b"{}".to_vec())
-        .unwrap();
-    let made: Value = first.client().request(asked).await.unwrap();
-    let token = made["token"].as_str().unwrap();
+    let token = first.join_token(TIMEOUT).await.unwrap();
     let second = machine(1)
         .join(first.address().unwrap().to_string(), token)
         .service("web", router())

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use coracle::api::{Method, Reason, Request, UserInfo};
+use coracle::cli::InProcessClient;
 use coracle::{
     ApplyOptions, ApplyOutcome, Cluster, ClusterClock, Condition, ErrorKind, Manifest, Script,
 };
 use http_body_util::BodyExt as _;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use serde_json::{Value, json};
 
 mod annotations;
@@ -95,11 +97,8 @@ async fn read(cluster: &Cluster, path: &str) -> Option<Value> {
 }
 
 async fn send(cluster: &Cluster, request: http::request::Builder, body: &str) -> (u16, String) {
-    let response = cluster
-        .client()
-        .send(request.body(body.as_bytes().to_vec().into()).unwrap())
-        .await
-        .unwrap();
+    let request = request.body(body.to_owned().into()).unwrap();
+    let response = InProcessClient::new(cluster).send(request).await;
     let code = response.status().as_u16();
     (
         code,
@@ -140,7 +139,7 @@ vpyYema9QsX9/erh0FnviDfSCwI=
 async fn a_crd_waits_for_a_valid_ca_bundle_and_then_keeps_it() {
     let cluster = cluster().await;
     let with_bundle = |bundle: &str| {
-        let bundle = json!(k8s_openapi::ByteString(bundle.into()));
+        let bundle = json!(STANDARD.encode(bundle));
         let config =
             format!("{{caBundle: {bundle}, service: {{name: operator, namespace: default}}}}");
         let webhook = format!("{{conversionReviewVersions: [v1], clientConfig: {config}}}");
@@ -583,18 +582,8 @@ async fn a_wait_ends_with_readiness_a_failure_or_an_explanation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn apply_takes_typed_objects_values_lists_files_and_directories() {
+async fn apply_takes_values_lists_files_and_directories() {
     let cluster = cluster().await;
-    cluster.apply(map("a", "1")).await.unwrap();
-    let mut typed: ConfigMap = kube::Api::default_namespaced(cluster.client())
-        .get("a")
-        .await
-        .unwrap();
-    typed.immutable = Some(true);
-    assert_eq!(
-        cluster.apply(&typed).await.unwrap()[0].outcome,
-        ApplyOutcome::Configured
-    );
     let list =
         json!({"apiVersion": "v1", "kind": "SecretList", "items": [{"metadata": {"name": "a"}}]});
     assert_eq!(
@@ -625,8 +614,6 @@ async fn apply_takes_typed_objects_values_lists_files_and_directories() {
         error.location().unwrap().to_string(),
         format!("{}, document 1, line 4, column 48", path.display())
     );
-    let both = Manifest::parse(SHOP).unwrap().and(&typed).unwrap();
-    assert_eq!(cluster.delete(&both).await.unwrap().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -666,10 +653,6 @@ async fn typed_conditions_follow_a_rollout_a_service_a_job_and_a_deletion() {
         )
         .await,
         Ok(())
-    );
-    assert_eq!(
-        kind("deploy/web", Condition::when(|_: &Pod| true)).await,
-        Err(ErrorKind::Failed)
     );
     cluster.apply(deployment("absent")).await.unwrap();
     assert_eq!(kind("deploy/web", "Available".into()).await, Ok(()));

@@ -4,17 +4,20 @@
 //! The manifests are the same in all four. Only the images differ: scripts, functions, modules, or
 //! file systems with a program.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, Script};
 use serde_json::{Value, json};
 
-use crate::harness::{Docker, Guest};
+use crate::harness::docker::{Docker, HOST};
+use crate::harness::guest::Guest;
+use crate::harness::kubectl::finish;
 use crate::tests;
 
 tests! {
-    pods_behave_as_containers: [Docker],
+    pods_behave_as_containers: [DockerEngine],
     pods_behave_on_the_scripted_runtime: [],
     pods_behave_as_functions: [],
     pods_behave_as_wasm: [],
@@ -23,9 +26,9 @@ tests! {
 /// A timeout that nothing here should reach.
 const TIMEOUT: Duration = Duration::from_mins(2);
 /// Images that exit immediately with a code, and one that runs until it is stopped.
-const SUCCEEDS: &str = "behaviors.test/succeeds:1";
-const FAILS: &str = "behaviors.test/fails:1";
-const RUNS: &str = "behaviors.test/runs:1";
+const SUCCEEDS: &str = "behaviors.test/succeeds:2";
+const FAILS: &str = "behaviors.test/fails:2";
+const RUNS: &str = "behaviors.test/runs:2";
 const ABSENT: &str = "127.0.0.1:9/absent:1";
 
 fn exits(code: u32) -> Vec<u8> {
@@ -402,14 +405,33 @@ fn pods_behave_as_wasm() {
     run(builder.image(RUNS, runs.into_bytes()));
 }
 
+/// Builds the missing images with the C compiler, so that nothing has to be installed or pulled.
+fn build_images(docker: &Docker) {
+    const SOURCE: &str = r#"
+        #include <stdlib.h>
+        #include <unistd.h>
+        int main(void) { char *code = getenv("EXIT"); return *code ? atoi(code) : pause(); }
+    "#;
+    let directory = tempfile::tempdir().unwrap();
+    let source = directory.path().join("program.c");
+    let program = directory.path().join("program");
+    std::fs::write(&source, SOURCE).unwrap();
+    let mut compiler = Command::new("cc");
+    compiler.arg(source).arg("-o").arg(&program);
+    finish(compiler).ok();
+    for (image, variable) in [(SUCCEEDS, "EXIT=0"), (FAILS, "EXIT=3"), (RUNS, "EXIT=")] {
+        if docker.run(&["image", "inspect", image]).code != Some(0) {
+            docker.program(image, program.to_str().unwrap(), variable);
+        }
+    }
+}
+
 fn pods_behave_as_containers() {
     // Only the runtime's warnings say why the Engine has kept something.
     let warnings = tracing_subscriber::fmt().with_env_filter("coracle_runtime_docker=warn");
     let _ = warnings.with_writer(std::io::stderr).try_init();
-    let docker = Docker::new();
-    docker.image(SUCCEEDS, "exit 0");
-    docker.image(FAILS, "exit 3");
-    docker.image(RUNS, "exec sleep 100000");
+    let docker = Docker::without_image(HOST);
+    build_images(&docker);
     run(Cluster::builder()
         .name(&docker.node)
         .docker("/var/run/docker.sock"));

@@ -1,0 +1,36 @@
+//! The types of k8s-openapi as manifests, and in conditions.
+
+use std::time::Duration;
+
+use coracle::{ApplyOutcome, Condition, ErrorKind, Manifest};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+
+use crate::support::virtual_time::{deployment, virtual_cluster};
+
+#[tokio::test(start_paused = true)]
+async fn apply_and_delete_take_typed_objects() {
+    let cluster = virtual_cluster().start().await.unwrap();
+    let map = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {value: '1'}}";
+    cluster.apply(map).await.unwrap();
+    let mut typed: ConfigMap = kube::Api::default_namespaced(cluster.client())
+        .get("a")
+        .await
+        .unwrap();
+    typed.immutable = Some(true);
+    assert_eq!(
+        cluster.apply(&typed).await.unwrap()[0].outcome,
+        ApplyOutcome::Configured
+    );
+    let shop = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}";
+    let both = Manifest::parse(shop).unwrap().and(&typed).unwrap();
+    assert_eq!(cluster.delete(&both).await.unwrap().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_condition_on_the_type_of_another_kind_fails() {
+    let cluster = virtual_cluster().start().await.unwrap();
+    cluster.apply(deployment("web", 2)).await.unwrap();
+    let of_a_pod = Condition::when(|_: &Pod| true);
+    let waited = cluster.wait_for("deploy/web", of_a_pod, Duration::from_mins(1));
+    assert_eq!(waited.await.unwrap_err().kind(), ErrorKind::Failed);
+}
