@@ -91,10 +91,18 @@ impl Stop {
         let failed = |error| Status::bad_request(not_stopped(peer, &error));
         let problems = match self.call(network, peer.id, PrepareShutdown).await {
             // An earlier version, or the user's role, may have only the second route.
-            Err(PeerError::Refused(_)) => self
-                .call(network, peer.id, Shutdown)
-                .await
-                .map_err(failed)?,
+            Err(error @ PeerError::Refused(status)) => {
+                let mut problems = self
+                    .call(network, peer.id, Shutdown)
+                    .await
+                    .map_err(failed)?;
+                if status != StatusCode::NOT_FOUND {
+                    problems.push(format!(
+                        "the member does not report whether its pods have saved their data: {error}"
+                    ));
+                }
+                problems
+            }
             prepared => {
                 let problems = prepared.map_err(failed)?;
                 self.end(network, peer.id).await.map_err(failed)?;

@@ -7,10 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
 use coracle_disk::DirectoryRecord;
 use coracle_routes::table::{PrepareClusterShutdown, PrepareShutdown, Shutdown};
 use coracle_routes::types::StopReport;
-use http::StatusCode;
+use http::{Response, StatusCode};
 
 use super::claims;
 use crate::args::Down;
@@ -167,19 +168,28 @@ async fn prepare(connection: &Connection, scope: Scope) -> Result<Vec<String>> {
             return connection.call(PrepareClusterShutdown, &(), &()).await;
         }
         let response = connection.call_unchecked(PrepareShutdown, &(), &()).await?;
-        match response.status() {
-            // The member runs an earlier version, as it does during an upgrade.
-            StatusCode::NOT_FOUND | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE => {
-                note("warning: the member does not report whether its pods have saved their data");
-                Ok(StopReport::default())
-            }
-            _ => connection::decode::<PrepareShutdown>(response),
-        }
+        report_of(response)
     };
     let report = tokio::time::timeout(PREPARE_TIMEOUT, preparing)
         .await
         .context("the member has not said whether its pods have saved their data")??;
     Ok(report.problems)
+}
+
+fn report_of(response: Response<Bytes>) -> Result<StopReport> {
+    const UNKNOWN: &str = "the member does not report whether its pods have saved their data";
+    match response.status() {
+        // The member runs an earlier version, as it does during an upgrade.
+        StatusCode::NOT_FOUND => {
+            note(&format!("warning: {UNKNOWN}"));
+            Ok(StopReport::default())
+        }
+        // It must remain possible to stop such a member, so the command fails only afterward.
+        status @ (StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE) => Ok(StopReport {
+            problems: vec![format!("{UNKNOWN}: it responds with {status}")],
+        }),
+        _ => connection::decode::<PrepareShutdown>(response),
+    }
 }
 
 async fn until_gone(connection: &Connection) -> Result<()> {
@@ -224,4 +234,18 @@ async fn delete(directory: &Path) -> Result<()> {
     print_line(&format!("Deleted {}.", directory.display()));
     super::keys::print_kept_key(key_file.as_deref());
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stop_fails_if_the_member_refuses_to_say_whether_its_pods_have_saved() {
+        for status in [StatusCode::FORBIDDEN, StatusCode::SERVICE_UNAVAILABLE] {
+            let response = Response::builder().status(status).body(Bytes::new());
+            let report = report_of(response.unwrap()).unwrap();
+            crate::failure::if_any(&report.problems).unwrap_err();
+        }
+    }
 }
