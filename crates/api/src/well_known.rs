@@ -54,6 +54,13 @@ pub const DEV_IMAGE_HOST: &str = "dev.coracle.dev";
 /// The Namespace annotation with the most bytes that its images may have in total, as a quantity.
 pub const IMAGE_QUOTA_ANNOTATION: &str = "coracle.dev/image-quota";
 
+/// The label that names the tool that has created an object.
+pub const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
+/// The value of [`MANAGED_BY_LABEL`] on the objects of a Compose project.
+pub const MANAGED_BY_COMPOSE: &str = "coracle-compose";
+/// The value of [`MANAGED_BY_LABEL`] on the objects of `coracle run`.
+pub const MANAGED_BY_RUN: &str = "coracle-run";
+
 // Services and Ingresses.
 
 /// The label of the Endpoints and EndpointSlices of a Service without a cluster IP.

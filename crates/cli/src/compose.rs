@@ -22,6 +22,7 @@ mod tests;
 mod workload;
 
 use coracle::api::json::{items, text};
+use coracle::api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL};
 use serde_json::Value;
 
 /// The label that names an object's project.
@@ -31,8 +32,8 @@ pub(crate) const SERVICE_LABEL: &str = "app.kubernetes.io/name";
 /// The label that tells the pods of one version of a service from those of another.
 pub(crate) const REVISION_LABEL: &str = "app.kubernetes.io/version";
 /// The label that has the value [`MANAGER`] on every translated object.
-pub(crate) const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
-pub(crate) const MANAGER: &str = "coracle-compose";
+pub(crate) const MANAGER_LABEL: &str = MANAGED_BY_LABEL;
+pub(crate) const MANAGER: &str = MANAGED_BY_COMPOSE;
 /// The label by which a pinned service selects its node.
 pub(crate) const NODE_LABEL: &str = "kubernetes.io/hostname";
 /// The top-level key that lists the bind mounts to which others may write too.

@@ -171,6 +171,8 @@ pub(crate) struct Container {
     pub(crate) runtime: Option<RuntimeKind>,
     /// The image's default user.
     image_user: String,
+    /// The image's volumes whose files a restart would delete.
+    unmounted_volumes: Vec<String>,
     /// The `started` status field: the container is running, its `postStart` hook has finished, and
     /// its startup probe has succeeded.
     pub(crate) started: bool,
@@ -239,6 +241,7 @@ impl Container {
             only: None,
             runtime: None,
             image_user: String::new(),
+            unmounted_volumes: Vec::new(),
             started: false,
             ready: false,
             ready_at: None,
@@ -470,6 +473,7 @@ impl Container {
             .map(|runtime| &runtime.features)
             .ok_or(ConfigError::NoRuntime)?;
         feature::check(pod.spec().json(), list_of(self.role), self.name(), features)?;
+        self.check_volumes_are_kept(pod)?;
         let first = pod.spec().containers().next();
         let is_first = first.is_some_and(|first| first.name() == self.name());
         let initializer = pod.annotations().get(INITIALIZE).filter(|_| is_first);

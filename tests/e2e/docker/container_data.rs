@@ -2,13 +2,14 @@
 
 use serde_json::json;
 
-use crate::harness::{Cluster, CommandOutput, Docker, IMAGE, Options, eventually};
+use crate::harness::{Cluster, CommandOutput, Docker, IMAGE, Options, eventually, finish, program};
 use crate::tests;
 
 tests! {
     compose_keeps_an_images_volume_even_below_a_named_one: [Compose, Docker, Fuse],
     run_keeps_an_images_volume_whether_or_not_an_option_names_it: [Docker],
     a_manifest_that_does_not_mount_an_images_volume_gets_a_warning: [Docker],
+    a_client_without_the_engine_starts_nothing_that_could_lose_data: [Compose, Docker],
     a_project_is_refused_while_something_else_may_write_to_its_data: [Compose, Docker],
 }
 
@@ -101,6 +102,28 @@ fn a_manifest_that_does_not_mount_an_images_volume_gets_a_warning() {
     cluster.write("pod.yaml", &pod.to_string());
     let applied = coracle(&cluster, "apply -f pod.yaml --wait");
     assert!(applied.stderr.contains(r#"["/srv/db"]"#), "{applied:?}");
+}
+
+fn a_client_without_the_engine_starts_nothing_that_could_lose_data() {
+    let docker = Docker::new();
+    let cluster = cluster_with_database(&docker);
+    let apply = |db: serde_json::Value| {
+        let project = json!({"name": "default", "services": {"db": db}});
+        cluster.write("compose.yaml", &project.to_string());
+        let mut command = program(cluster.directory());
+        command.args(["apply", "-f", "compose.yaml", "--data-dir", "data"]);
+        command.current_dir(cluster.directory());
+        command.env("DOCKER_HOST", "unix:///absent");
+        finish(command)
+    };
+    let error = apply(json!({"image": DATABASE, "volumes": ["/srv/db"]})).fails();
+    assert!(error.contains("cannot check that no other"), "{error}");
+
+    apply(json!({"image": DATABASE})).ok();
+    cluster.wait("the container is refused", "/api/v1/pods", |pods| {
+        pods.to_string()
+            .contains("a restart would delete the files")
+    });
 }
 
 fn a_project_is_refused_while_something_else_may_write_to_its_data() {

@@ -106,7 +106,7 @@ pub(crate) async fn fetch(plan: &Plan, imported: &BTreeSet<String>) -> Result<Ve
             }
             // The nodes may still get it: it could be WebAssembly, or they may have a mirror.
             note(&format!(
-                "Docker cannot pull {name}, so it is left to the nodes. Only the volumes that the file lists get claims."
+                "Docker cannot pull {name}, so it is left to the nodes. The file must then list each VOLUME of the image."
             ));
         }
         unseen.push(service.name.clone());

@@ -22,6 +22,10 @@ pub(super) enum ConfigError {
     DeniedCapabilitiesNeedWasm,
     #[error("the annotation {INITIALIZE} needs WebAssembly in the pod's first container")]
     InitializerNeedsWasm,
+    #[error(
+        "a restart would delete the files in the image's volumes {0:?}; name them as volumes, or deploy again after `docker pull`"
+    )]
+    UnmountedVolumes(Vec<String>),
     #[error("error SubPath `{0}` must not be an absolute path")]
     AbsoluteSubPath(String),
     #[error("unable to provision SubPath `{0}`: must not contain '..'")]

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use coracle_api::events::EventType;
 use coracle_api::typed::VolumeMount;
+use coracle_api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL, MANAGED_BY_RUN};
 use coracle_base::Instant;
 use coracle_runtime::image_volumes::{UNMOUNTED_VOLUME, unmounted_volumes};
 use coracle_runtime::{
     ImageError, ImageInfo, PullId, PullPolicy, RunMode, RuntimeKind, canonical_image_name,
 };
 
+use super::error::ConfigError;
 use super::{Container, Step};
 use crate::context::Context;
 use crate::reasons;
@@ -196,6 +198,7 @@ impl Container {
         info: &ImageInfo,
         context: &mut Context<'_>,
     ) {
+        self.unmounted_volumes.clear();
         // Init containers and Jobs often use a database's image only for its tools.
         if info.volumes.is_empty()
             || self.role.run_mode(pod.restart_policy()) != RunMode::LongRunning
@@ -214,6 +217,23 @@ impl Container {
             self.image()
         );
         self.warn(pod, UNMOUNTED_VOLUME, message, context);
+        self.unmounted_volumes = unmounted;
+    }
+
+    /// Compose projects and `coracle run` promise to keep an image's volumes, as Docker does. But
+    /// they cannot create claims for an image that only the nodes can pull.
+    pub(super) fn check_volumes_are_kept(&self, pod: &PodView) -> Result<(), ConfigError> {
+        let manager = pod.metadata().labels.get(MANAGED_BY_LABEL);
+        let is_promised = matches!(
+            manager.map(String::as_str),
+            Some(MANAGED_BY_COMPOSE | MANAGED_BY_RUN)
+        );
+        if is_promised && !self.unmounted_volumes.is_empty() {
+            return Err(ConfigError::UnmountedVolumes(
+                self.unmounted_volumes.clone(),
+            ));
+        }
+        Ok(())
     }
 
     fn pull_failed(&mut self, pod: &PodView, error: &ImageError, context: &mut Context<'_>) {

@@ -16,6 +16,7 @@ use crate::command::object::collection;
 use crate::compose::plan::Plan;
 use crate::compose::{NODE_LABEL, SHARED_PATHS, object_name, pod_of};
 use crate::docker;
+use crate::terminal::note;
 
 /// The labels of containers that name their Compose project, their service, and their pod.
 const PROJECT: &str = "com.docker.compose.project";
@@ -87,12 +88,13 @@ impl Data {
 /// Fails if a container or a pod outside the project uses its data, or will after a reboot.
 pub(super) async fn check(stack: &Stack<'_>, plan: &Plan) -> Result<()> {
     let data = Data::of(stack, plan)?;
-    let Some(node) = node_on_this_machine(stack.connection).await else {
-        return Ok(());
-    };
+    // Docker may run the project here even if no node does, or if this user may not list nodes.
+    let node = node_on_this_machine(stack.connection)
+        .await
+        .unwrap_or_default();
     // The pods are listed twice, so that one that comes or goes meanwhile is still recognized.
     let earlier_pods = pods(stack, &data).await?;
-    let containers = containers(&node, &data).await?;
+    let containers = containers(&node, plan, &data).await?;
     let pods = pods(stack, &data).await?;
 
     let is_own = |pod: &Value| {
@@ -160,13 +162,25 @@ async fn pods(stack: &Stack<'_>, data: &Data) -> Result<Vec<Value>> {
     Ok(items(&list, "items").to_vec())
 }
 
-async fn containers(node: &Value, data: &Data) -> Result<Vec<Value>> {
+async fn containers(node: &Value, plan: &Plan, data: &Data) -> Result<Vec<Value>> {
+    const UNCHECKED: &str = "cannot check that no other container uses the project's data";
+    let has_claims = plan
+        .permanent
+        .iter()
+        .any(|object| object["kind"] == "PersistentVolumeClaim");
+    if data.paths.is_empty() && !has_claims {
+        return Ok(Vec::new());
+    }
     let handlers = items(&node["status"], "runtimeHandlers");
     let has_engine = handlers.iter().any(|handler| handler["name"] == "docker");
     match docker::containers().await {
-        Err(error) if has_engine && !data.paths.is_empty() => Err(error
-            .context("cannot check that no other container writes to the project's bind mounts")),
-        listed => Ok(listed.unwrap_or_default()),
+        Ok(listed) => Ok(listed),
+        Err(error) if has_engine => Err(error.context(UNCHECKED)),
+        // WebAssembly and remote clusters need no Engine on this machine.
+        Err(error) => {
+            note(&format!("warning: {UNCHECKED}: {error:#}"));
+            Ok(Vec::new())
+        }
     }
 }
 

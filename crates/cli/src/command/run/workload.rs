@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use coracle::api::json::{items, text};
 use coracle::api::name::dns_1035_label;
-use coracle::api::well_known::DEV_IMAGE_HOST;
+use coracle::api::well_known::{DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
 use coracle::cli::Verb;
 use coracle::why::{Explanation, Verdict};
 use coracle::{ApplyOptions, Manifest};
@@ -25,7 +25,7 @@ use crate::manifest;
 use crate::terminal::{note, print_line};
 
 /// The label that names the [`Manager`] of an object.
-pub(super) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+pub(super) const MANAGED_BY: &str = MANAGED_BY_LABEL;
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
 /// The kinds of a program's objects, apart from its claim, which no command deletes unasked.
 const KINDS: [&str; 3] = ["Deployment", "Service", "Ingress"];
@@ -50,7 +50,7 @@ pub(crate) enum Manager {
 impl Manager {
     pub(super) fn label(self) -> &'static str {
         match self {
-            Self::Run => "coracle-run",
+            Self::Run => MANAGED_BY_RUN,
             Self::Dev => "coracle-dev",
         }
     }
