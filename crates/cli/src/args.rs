@@ -646,6 +646,9 @@ pub(crate) struct Settings {
     /// to the files that they keep now, so 0s destroys them all
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) volume_retention: Option<u64>,
+    /// Do not ask before a shorter retention destroys kept files
+    #[arg(short = 'y', long, requires = "volume_retention")]
+    pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }

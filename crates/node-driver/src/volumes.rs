@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_api::storage::kept::KeptReason;
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{ObjectKey, Status};
 use coracle_disk::directories::{create_private_dir, remove_dir};
@@ -37,7 +38,7 @@ use parking_lot::RwLock;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use self::kept::{Retention, Staged};
+use self::kept::{Retention, Staged, stamped};
 pub use self::replicated::save_archive;
 use crate::claims::{self, VOLUMES};
 
@@ -206,10 +207,11 @@ impl Volumes {
                 })
                 .await
             }
-            MoveCall::Remove => directories
-                .call(DirectoryCall::Remove(directory))
-                .await
-                .map(drop),
+            MoveCall::Remove => {
+                directories
+                    .release(directory, self.replaced_files(&name)?)
+                    .await
+            }
             MoveCall::Replicated(call) => {
                 self.import_call(directories, &name, call).await?;
                 Ok(())
@@ -481,8 +483,10 @@ impl Directories {
                 blocking(move || made(&directory).map(|()| claims::record(&directory, &claim)))
                     .await?;
             }
-            DirectoryCall::Remove(directory) => self.remove_volume(directory).await?,
-            DirectoryCall::Release { directory, files } => self.release(directory, *files).await?,
+            DirectoryCall::Release { directory, files } => {
+                self.release(directory, stamped(*files, KeptReason::Deleted))
+                    .await?
+            }
         }
         Ok(Found::default())
     }

@@ -16,6 +16,7 @@ tests! {
     a_mounted_claim_whose_deletion_is_canceled_serves_the_next_pod: [WasmTargets],
     the_backup_of_a_database_that_is_being_deleted_restores_its_rows: [],
     a_workers_deleted_claim_comes_back_and_that_can_be_undone: [Members(2)],
+    a_restore_to_another_node_leaves_kept_files_that_a_removal_names: [Members(2)],
     kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off: [],
     directories_and_archives_are_restored_with_their_owners_and_modes: [Root],
 }
@@ -225,6 +226,25 @@ fn a_workers_deleted_claim_comes_back_and_that_can_be_undone() {
     until_kept(&a, "default/data", 0);
 }
 
+fn a_restore_to_another_node_leaves_kept_files_that_a_removal_names() {
+    let a = one();
+    let _b = worker(&a, "b");
+    a.until_ready("node/b");
+    fs::write(local_claim(&a, "data", "a").join("note"), "monday").unwrap();
+    fs::create_dir(a.path("files")).unwrap();
+    a.write("files/note", "tuesday");
+    run(&a, "volume restore data --from files --to b").ok();
+
+    let on_a = until_kept(&a, "replaced", 1).remove(0);
+    run(&a, &format!("volume restore data --kept {on_a}")).ok();
+    let note = fs::read_to_string(directory(&a, "data").join("note"));
+    assert_eq!(note.unwrap(), "monday");
+
+    let on_b = until_kept(&a, "replaced", 1).remove(0);
+    let removal = run(&a, "members remove b");
+    assert!(removal.stderr.contains(&on_b), "{removal:?}");
+}
+
 fn kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off() {
     let mut a = one();
     for count in 1..=2 {
@@ -240,7 +260,10 @@ fn kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off() {
     run(&a, &format!("volume purge {} --yes", ids[0])).ok();
     assert_eq!(until_kept(&a, "deleted", 1), ids[1..]);
 
-    run(&a, "settings --volume-retention 0s").ok();
+    run(&a, "settings --volume-retention 1d").ok();
+    let refusal = run(&a, "settings --volume-retention 0s").fails();
+    assert!(refusal.contains(&ids[1]), "{refusal}");
+    run(&a, "settings --volume-retention 0s --yes").ok();
     create_app(&a);
     a.delete("deployment/app");
     a.delete(&format!("pvc/{DATABASE}"));

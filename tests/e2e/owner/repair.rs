@@ -4,6 +4,8 @@
 //! would ever meet a stopped member or a deleted claim. It uses no backup, because an owner may not
 //! have one.
 
+use std::path::PathBuf;
+
 use super::application::Rows;
 use super::failure::{Kind, Result};
 use super::observation::Claim;
@@ -19,6 +21,8 @@ struct Source {
     claim: String,
     /// `--kept ID` or `--from DIRECTORY`.
     option: String,
+    /// That directory. Its node may turn it into kept files at any time.
+    directory: Option<PathBuf>,
 }
 
 impl Session<'_> {
@@ -120,7 +124,12 @@ impl Session<'_> {
             application.restore_line(&source.claim),
             source.option
         );
-        self.insist(self.running()[0], &line)?;
+        self.until(|session| {
+            if source.directory.as_ref().is_none_or(|it| it.exists()) {
+                session.require(session.running()[0], &line)?;
+            }
+            Ok(())
+        })?;
         self.searched.insert(source.option);
         self.settled_rows(storage)
     }
@@ -136,6 +145,7 @@ impl Session<'_> {
             Some(Source {
                 claim: claim.to_owned(),
                 option: format!("--kept {id}"),
+                directory: None,
             })
         });
         Ok(sources
@@ -143,8 +153,8 @@ impl Session<'_> {
             .collect())
     }
 
-    /// Lists the directories of local volumes. No command shows one that a restore to another node
-    /// has left behind, or one whose claim was deleted while its machine was no member.
+    /// Lists the directories of local volumes. No command shows one whose claim was deleted, or
+    /// moved twice, while its machine was away.
     fn volume_directories(&self, storage: Storage) -> Vec<Source> {
         if storage != Storage::Local {
             return Vec::new();
@@ -158,6 +168,7 @@ impl Session<'_> {
                     sources.push(Source {
                         claim: self.applications[storage as usize].claim(),
                         option: format!("--from {directory}"),
+                        directory: Some(machine.home.join(directory)),
                     });
                 }
             }

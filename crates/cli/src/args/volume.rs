@@ -16,8 +16,8 @@ pub(crate) enum Volume {
     /// Move a claim's files to another node
     ///
     /// The new node stops the claim's pods, copies the files and verifies them. Only then does the
-    /// old node delete its directory. The cluster performs the move, so it continues even if you
-    /// interrupt this command.
+    /// old node give up its directory, whose files it keeps like those of a deleted claim. The
+    /// cluster performs the move, so it continues even if you interrupt this command.
     Move {
         /// The node to move the files to
         #[arg(long, value_name = "NODE")]
@@ -59,7 +59,7 @@ pub(crate) enum Volume {
     /// Turn a local claim into a replicated one
     ///
     /// The claim's node stops its pods, copies the files into a replicated volume and verifies
-    /// them. It deletes the local directory only after a majority of the copies has them on disk.
+    /// them. It keeps the local files like those of a deleted claim.
     /// The cluster performs the conversion, so it continues even if you interrupt this command.
     Convert {
         /// Also delete pods that no controller would recreate

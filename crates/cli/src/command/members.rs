@@ -13,6 +13,7 @@ use coracle_routes::types::{Member, MemberList, MemberParameters, MemberStatus, 
 use coracle_routes::{NoBody, Operation};
 
 use super::claims;
+use super::volume::kept;
 use super::volume::replicated::Removal;
 use crate::args::{ClusterSelector, Members, MembersCommand, OneMember};
 use crate::connection::{self, Connection};
@@ -306,7 +307,13 @@ async fn remove(id: u64, selector: &ClusterSelector, yes: bool) -> Result<()> {
         let removal = Removal::of(&connection, member);
         let copies = claims::or_note("replicated claims", removal).await;
         let loses_copies = copies.warn(&member.name);
-        let has_warnings = warn_of_removal(&connection, member).await;
+        let files =
+            claims::or_note("kept files", kept::needing_node(&connection, &member.name)).await;
+        let has_kept_files = claims::warn(
+            "These kept files leave the cluster with the member. Restore those that you need first:",
+            &files,
+        );
+        let has_warnings = warn_of_removal(&connection, member).await || has_kept_files;
         // Removal deletes no files, so a script may continue after most warnings. But a removed
         // member's copy never counts toward a majority again.
         let must_ask = loses_copies || (has_warnings && std::io::stdin().is_terminal());

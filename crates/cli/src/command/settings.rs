@@ -1,10 +1,13 @@
 //! `coracle settings`: shows and changes the cluster-wide settings.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use coracle_routes::table::{ChangeSettings, GetSettings};
 use coracle_routes::types::SettingsChange;
 use indicatif::HumanBytes;
 
+use super::volume::kept::confirm_retention;
 use crate::args::Settings;
 use crate::connection;
 use crate::terminal::{note, print_line};
@@ -14,6 +17,9 @@ pub(super) const TOLERATION_NOTE: &str = "existing pods keep the toleration that
 
 pub(crate) async fn run(args: Settings) -> Result<()> {
     let connection = connection::connect(&args.selector).await?;
+    if let Some(seconds) = args.volume_retention.filter(|_| !args.yes) {
+        confirm_retention(&connection, Duration::from_secs(seconds)).await?;
+    }
     let change = SettingsChange {
         node_grace_seconds: args.node_grace,
         pod_toleration_seconds: args.pod_toleration,

@@ -3,7 +3,7 @@
 
 mod convert;
 mod export;
-mod kept;
+pub(super) mod kept;
 pub(super) mod replicated;
 pub(super) mod restore;
 
@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::api::storage::{FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, Move};
-use coracle::api::typed::{AnyObject, Node, PersistentVolume};
+use coracle::api::typed::{Node, PersistentVolume};
 use coracle_routes::table::CancelClaimDeletion;
 use coracle_routes::types::ClaimParameters;
 use coracle_volume::ReplicatedVolume;
@@ -19,6 +19,7 @@ use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::object::is_terminating;
 use crate::args::{Claim, Volume};
 use crate::connection::{self, Connection, encode};
 use crate::terminal::{note, print_line};
@@ -112,10 +113,6 @@ async fn cancel(claim: &Claim) -> Result<()> {
     annotate(&connection, &volume, annotations).await?;
     print_line(&format!("The claim {name} {}.", stays(&volume)));
     Ok(())
-}
-
-fn is_terminating(object: &Value) -> bool {
-    AnyObject(object).metadata().deletion_timestamp().is_some()
 }
 
 async fn find_claim(connection: &Connection, claim: &Claim) -> Result<Option<Value>> {
@@ -303,10 +300,6 @@ async fn annotate(connection: &Connection, volume: &Value, annotations: Value) -
 
 fn annotation<'a>(volume: &'a Value, key: &str) -> Option<&'a str> {
     volume["metadata"]["annotations"][key].as_str()
-}
-
-fn node_of(volume: &Value) -> &str {
-    PersistentVolume(volume).local_node().unwrap_or_default()
 }
 
 /// Returns the node of a local volume, or a node with a copy of a replicated one.

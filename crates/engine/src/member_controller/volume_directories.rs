@@ -36,9 +36,8 @@ pub enum DirectoryCall {
         /// `NAMESPACE/NAME`; empty for a free volume.
         claim: String,
     },
-    /// Durably removes a directory, its files and its claim record. They need not exist.
-    Remove(PathBuf),
-    /// Like `Remove`, but if the directory has files, the driver keeps them under another name.
+    /// Durably removes a directory and its claim record. They need not exist.
+    /// If the directory has files, the driver keeps them under another name.
     Release {
         directory: PathBuf,
         files: Box<KeptFiles>,

@@ -53,7 +53,7 @@ pub enum MoveCall {
     /// Removes the staging directory, the upload for the request with this ID, and the mark of a
     /// restored directory.
     CleanUp(String),
-    /// Removes the volume's directory.
+    /// Removes the volume's directory, and keeps its files as replaced.
     Remove,
     /// An operation on a replicated volume.
     Replicated(ImportCall),
@@ -284,7 +284,7 @@ impl VolumeMoves {
         });
         let mut switch = self.switch(
             &directory,
-            Some(from.as_str()).filter(|_| !move_spec.restores),
+            Some(from.as_str()).filter(|from| *from != self.node),
         );
         if awaits_restore && move_spec.restores {
             switch["metadata"]["annotations"][RESTORE_PENDING] = Value::Null;

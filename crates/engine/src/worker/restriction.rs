@@ -374,7 +374,7 @@ fn check_volume(
                             .is_none_or(|value| value.is_null() && pending_move.restores)
                         && annotations
                             .get(MOVED_FROM)
-                            .is_none_or(|from| from == holder && !pending_move.restores)
+                            .is_none_or(|from| from == holder)
                 }
             };
             let is_former = volume.value(None)["metadata"]["annotations"][MOVED_FROM] == node;

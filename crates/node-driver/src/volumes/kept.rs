@@ -305,7 +305,7 @@ impl Volumes {
 }
 
 impl Directories {
-    /// Keeps the files of a deleted local volume, and removes whatever else it has.
+    /// Keeps the files of a local volume that has left this node, and removes whatever else it has.
     pub(super) async fn release(&self, directory: PathBuf, files: KeptFiles) -> io::Result<()> {
         let own = self.root()?.join(VOLUMES).join(&files.volume);
         if directory != own {
@@ -313,7 +313,7 @@ impl Directories {
             tracing::warn!(directory = %directory.display(), "the directory of a deleted claim stays, because it is outside the data directory");
             return Ok(());
         }
-        let kept = Kept::beside(&own, stamped(files, KeptReason::Deleted));
+        let kept = Kept::beside(&own, files);
         if blocking(move || Ok(has_files(&own) && kept.keep_if_room(&own)?)).await? {
             self.retention.wake();
         }
@@ -359,7 +359,7 @@ fn has_files(directory: &Path) -> bool {
 }
 
 /// Gives files a new ID and the present time.
-fn stamped(files: KeptFiles, reason: KeptReason) -> KeptFiles {
+pub(super) fn stamped(files: KeptFiles, reason: KeptReason) -> KeptFiles {
     let mut id = format!("{:016x}", RandomState::new().hash_one(()));
     id.truncate(ID_CHARS);
     KeptFiles {

@@ -33,7 +33,7 @@ pub(super) fn directory_call(disk: &NodeDisk, call: DirectoryCall) -> io::Result
             }
         }
         // Nothing is kept, because nothing can be restored.
-        DirectoryCall::Remove(directory) | DirectoryCall::Release { directory, .. } => {
+        DirectoryCall::Release { directory, .. } => {
             let directory = root.join(directory);
             disk.forget(&directory);
             remove_dir(&directory)?;

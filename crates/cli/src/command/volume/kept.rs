@@ -21,6 +21,7 @@ use crate::terminal::{confirm, note, print_line, table};
 
 /// How long a node has to list its kept files.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+const DESTROYS: &str = "This destroys these kept files for good:";
 
 /// Kept files on one node.
 #[derive(Debug)]
@@ -44,6 +45,11 @@ struct Version(Vec<Held>);
 impl Version {
     fn files(&self) -> &KeptFiles {
         &self.0[0].files
+    }
+
+    fn age(&self) -> Duration {
+        let now = Timestamp::EPOCH + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        now.saturating_since(self.files().time())
     }
 
     fn nodes(&self) -> BTreeSet<&str> {
@@ -234,10 +240,9 @@ async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
         .await?
         .volume_retention();
     let inventory = Inventory::read(connection).await?;
-    let now = Timestamp::EPOCH + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let row = |version: &Version| {
         let files = version.files();
-        let age = now.saturating_since(files.time());
+        let age = version.age();
         [
             printable(&files.id),
             printable(&files.title()),
@@ -248,6 +253,39 @@ async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
         ]
     };
     Ok(inventory.versions.iter().map(row).collect())
+}
+
+/// Describes the kept files that cannot be fully restored without a node.
+pub(crate) async fn needing_node(connection: &Connection, node: &str) -> Result<Vec<String>> {
+    let mut described = Vec::new();
+    for mut version in Inventory::read(connection).await?.versions {
+        if version.nodes().contains(node) {
+            let description = version.describe();
+            version.0.retain(|held| held.node != node);
+            if version.0.is_empty() || !version.is_current() {
+                described.push(description);
+            }
+        }
+    }
+    Ok(described)
+}
+
+/// Asks for confirmation if a new retention would destroy kept files at once.
+pub(crate) async fn confirm_retention(connection: &Connection, retention: Duration) -> Result<()> {
+    let settings = connection.call(GetSettings, &(), &()).await?;
+    if retention >= settings.volume_retention() {
+        return Ok(());
+    }
+    let Inventory { versions, unknown } = Inventory::read(connection).await?;
+    let expired = versions.iter().filter(|version| version.age() >= retention);
+    let unlisted = unknown
+        .iter()
+        .map(|node| format!("any older ones on {node}"));
+    let described: Vec<String> = expired.map(Version::describe).chain(unlisted).collect();
+    if claims::warn(DESTROYS, &described) && !confirm("Destroy them?") {
+        bail!("nothing was done; pass --yes to shorten the retention without confirmation");
+    }
+    Ok(())
 }
 
 pub(super) async fn purge(arguments: &VolumePurge) -> Result<()> {
@@ -264,7 +302,7 @@ pub(super) async fn purge(arguments: &VolumePurge) -> Result<()> {
     }
     versions.retain(|version| arguments.all || arguments.ids.contains(&version.files().id));
     let described: Vec<String> = versions.iter().map(Version::describe).collect();
-    if !claims::warn("This destroys these kept files for good:", &described) {
+    if !claims::warn(DESTROYS, &described) {
         print_line("There is nothing to purge.");
     } else if !arguments.yes && !confirm("Destroy them?") {
         bail!("nothing was done; pass --yes to purge the files without confirmation");

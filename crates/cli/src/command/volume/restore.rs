@@ -17,10 +17,11 @@ use tokio::time::Instant;
 
 use super::kept::{Inventory, Wanted};
 use super::{
-    MERGE, POLL, SHORT_WAIT, annotation, check, claim_path, current_node, find_claim,
-    is_terminating, new_id, node_of, real_nodes, request_move, volume_of, wait,
+    MERGE, POLL, SHORT_WAIT, annotation, check, claim_path, current_node, find_claim, new_id,
+    real_nodes, request_move, volume_of, wait,
 };
 use crate::args::{Claim, VolumeRestore};
+use crate::command::object::is_terminating;
 use crate::command::snapshot::backup_key_on;
 use crate::connection::{self, Connection, encode};
 use crate::terminal::print_line;
@@ -261,16 +262,11 @@ pub(crate) async fn import(connection: &Connection, claim: &Claim, import: Impor
     if !is_bound || PersistentVolume(&before).awaits_restore() {
         return Ok(());
     }
-    match annotation(&before, DIRECTORY) {
-        Some(directory) if node_of(&before) != transfer.to => print_line(&format!(
-            "Its earlier files stay in {directory} on node {} until you delete them.",
-            node_of(&before)
-        )),
-        _ if retention.is_zero() => {
-            print_line("Its earlier files are not kept, because the volume retention is 0s.");
-        }
-        _ => print_line("If it had other files, `coracle volume list` shows them as replaced."),
-    }
+    print_line(if retention.is_zero() {
+        "Its earlier files are not kept, because the volume retention is 0s."
+    } else {
+        "If it had other files, `coracle volume list` shows them as replaced."
+    });
     Ok(())
 }
 

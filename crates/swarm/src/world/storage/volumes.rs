@@ -77,7 +77,11 @@ impl Simulated for VolumeMoves {
                 world.disk_io(process, label, tidy, done);
             }
             MoveCall::Remove => {
-                world.directory_io(process, DirectoryCall::Remove(path), |world, removed| {
+                let release = DirectoryCall::Release {
+                    directory: path,
+                    files: Box::default(),
+                };
+                world.directory_io(process, release, |world, removed| {
                     done(world, removed.map(drop));
                 });
             }
@@ -131,10 +135,7 @@ impl World {
                 }
             }
             // No simulated user restores kept files.
-            DirectoryCall::Remove(path)
-            | DirectoryCall::Release {
-                directory: path, ..
-            } => self.remove_directory(m, &path),
+            DirectoryCall::Release { directory, .. } => self.remove_directory(m, &directory),
         }
         Found::default()
     }

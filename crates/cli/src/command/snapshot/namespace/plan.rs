@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::Target;
 use crate::args::Existing;
+use crate::command::object::is_terminating;
 use crate::command::snapshot::objects::{self, Stage, title};
 use crate::connection::{self, encode};
 use crate::terminal::note;
@@ -236,10 +237,6 @@ async fn accounts_after_restore(
     Ok(all
         .map(|account| AnyObject(account).metadata().name().to_owned())
         .collect())
-}
-
-fn is_terminating(object: &Value) -> bool {
-    AnyObject(object).metadata().deletion_timestamp().is_some()
 }
 
 /// Like [`Target::find`], but refuses an object that would disappear after the restore.
