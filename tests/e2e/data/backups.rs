@@ -160,9 +160,21 @@ fn a_deleted_namespace_comes_back_with_its_secrets_keys_and_database() {
     run(&cluster, &format!("{restore} --existing keep")).ok();
     assert_eq!(cart(), "coffee");
     assert_eq!(cluster.field(&secret, "/data/password"), "bmV3");
-    run(&cluster, &format!("{restore} --existing replace")).ok();
+    let replaced = run(&cluster, &format!("{restore} --existing replace")).ok();
     assert_eq!(cart(), "tea");
     assert_eq!(cluster.field(&secret, "/data/password"), "b2xk");
+
+    let mut words = replaced.split_whitespace();
+    let copy = words
+        .find(|word| word.starts_with("shop.replaced-"))
+        .expect(&replaced);
+    let undo = format!("snapshot restore {copy} -n shop --existing replace");
+    check_has(
+        &run(&cluster, &undo).fails(),
+        "need `coracle volume restore`",
+    );
+    assert_eq!(cart(), "coffee");
+    assert_eq!(cluster.field(&secret, "/data/password"), "bmV3");
 }
 
 fn one_key_opens_the_backups_of_all_members_and_a_stolen_one_opens_no_later_backup() {

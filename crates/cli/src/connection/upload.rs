@@ -1,7 +1,8 @@
-//! A request body that is read from a file while it is sent.
+//! A request body that is read while it is sent.
 
+use std::fmt;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,18 +12,40 @@ use bytes::Bytes;
 use http::header::EXPECT;
 use http::{HeaderValue, Request, StatusCode, request};
 use hyper::body::{Body, Frame};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 const CHUNK_BYTES: u64 = 64 << 10;
 /// How long the body waits for `100 Continue`, which a proxy may not pass on.
 const CONTINUE_WAIT: Duration = Duration::from_secs(10);
 
-/// A file to send. Its clones share their position, so only one of them may be read.
-#[derive(Clone, Debug)]
+/// Bytes to send. Its clones share their position, so only one of them may be read.
+#[derive(Clone)]
 pub(crate) struct Upload {
-    file: Arc<File>,
+    source: Arc<Mutex<dyn Read + Send>>,
     pub(crate) length: u64,
+}
+
+/// A file whose reads fail if their bytes may not belong with the earlier ones.
+struct UnchangedFile {
+    file: File,
     modified: SystemTime,
+}
+
+impl Read for UnchangedFile {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let length = self.file.read(into)?;
+        if self.file.metadata()?.modified()? != self.modified {
+            return Err(io::Error::other("the file changed while it was being sent"));
+        }
+        Ok(length)
+    }
+}
+
+impl fmt::Debug for Upload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "an upload of {} bytes", self.length)
+    }
 }
 
 impl Upload {
@@ -31,20 +54,23 @@ impl Upload {
         if !metadata.is_file() {
             return Err(io::Error::other("it is not a regular file"));
         }
-        Ok(Self {
-            file: Arc::new(file),
-            length: metadata.len(),
-            modified: metadata.modified()?,
-        })
+        let modified = metadata.modified()?;
+        Ok(Self::from_reader(
+            UnchangedFile { file, modified },
+            metadata.len(),
+        ))
     }
 
-    /// Reads the next bytes. Fails if they may not belong with the earlier ones.
+    pub(crate) fn from_reader(source: impl Read + Send + 'static, length: u64) -> Self {
+        Self {
+            source: Arc::new(Mutex::new(source)),
+            length,
+        }
+    }
+
     pub(super) fn read(&self, count: u64) -> io::Result<Bytes> {
         let mut bytes = vec![0; count as usize];
-        (&*self.file).read_exact(&mut bytes)?;
-        if self.file.metadata()?.modified()? != self.modified {
-            return Err(io::Error::other("the file changed while it was being sent"));
-        }
+        self.source.lock().read_exact(&mut bytes)?;
         Ok(bytes.into())
     }
 

@@ -56,6 +56,8 @@ pub struct SavedClaim {
 pub struct SavedImage {
     pub name: String,
     pub digest: String,
+    /// The number of its bytes in the backup.
+    pub length: u64,
     pub contents: Contents,
 }
 
@@ -172,6 +174,7 @@ impl PartIndex {
                 let image = SavedImage {
                     name: listed.version.name,
                     digest: listed.version.digest,
+                    length: 0,
                     contents: Contents::not_saved(),
                 };
                 index
@@ -181,8 +184,12 @@ impl PartIndex {
         }
         let mut number = 0;
         while let Some(part) = parts::next(sections)? {
+            let mut length = 0;
             let verified = match part {
-                Part::Image { .. } => Ok(()),
+                Part::Image { .. } => {
+                    length = io::copy(&mut *sections, &mut io::sink())?;
+                    Ok(())
+                }
                 Part::Volume { .. } => archive::summary(&mut *sections).map(drop),
             };
             let contents = match parts::outcome(sections)?.and(verified.map_err(PartError::Unpack))
@@ -203,6 +210,7 @@ impl PartIndex {
                         SavedImage {
                             name,
                             digest,
+                            length,
                             contents,
                         },
                     );

@@ -7,8 +7,9 @@
 mod plan;
 
 use std::collections::BTreeMap;
-use std::io::{Read, Seek as _};
+use std::io::Read;
 use std::path::Path;
+use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::BackupKey;
@@ -21,7 +22,7 @@ use coracle::cli::backup::namespace::{
 };
 use coracle::why::pluralize;
 use coracle_routes::table::{ImportImage, SetValue};
-use coracle_routes::types::{KeyParameters, NameParameters};
+use coracle_routes::types::{KeyParameters, NameParameters, SnapshotRequest};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -33,6 +34,7 @@ use crate::command::volume::{
     restore::{Files, Import},
 };
 use crate::connection::{self, Connection, Upload, encode};
+use crate::output::Destination;
 use crate::terminal::{note, print_line};
 
 const JSON: &str = "application/json";
@@ -64,7 +66,11 @@ pub(super) async fn restore(
              Pass `--existing keep` to restore only what is missing, or `--existing replace`."
         ),
         Some(Existing::Keep) => print_line(&format!("These stay as they are:{conflicts}")),
-        Some(Existing::Replace) => print_line(&format!("Replacing these:{conflicts}")),
+        Some(Existing::Replace) => {
+            let saving = Box::pin(target.save_replaced(&plan));
+            saving.await.context("nothing was restored, because what it would replace cannot be saved in the current directory")?;
+            print_line(&format!("Replacing these:{conflicts}"));
+        }
     }
 
     let repeat = match existing {
@@ -159,6 +165,31 @@ impl Target<'_> {
             bucket: value.bucket.clone(),
             key: Some(value.key.clone()),
         }
+    }
+
+    /// Saves a backup that has the objects, keys and images that a plan replaces. The files of
+    /// claims need none, because their nodes keep them.
+    async fn save_replaced(self, plan: &Plan<'_>) -> Result<()> {
+        if !plan.state_differs && !plan.images_differ {
+            return Ok(());
+        }
+        let time = SystemTime::UNIX_EPOCH.elapsed()?.as_millis();
+        let file = format!("{}.replaced-{time}.backup", self.namespace);
+        let destination = Destination::new_file(Path::new(&file))?;
+        let key = BackupKey::Known(Vec::from_iter(super::fetch_key(self.connection).await?));
+        let request = SnapshotRequest {
+            state_only: !plan.images_differ,
+            passphrase: None,
+        };
+        let summary = super::download(self.connection, &request, key, destination).await?;
+        print_line(&format!(
+            "Saved the present state. To undo the changes, restore {file}"
+        ));
+        // A lost claim is often the reason for the restore, so it must not prevent it.
+        for missing in &summary.missing {
+            note(&format!("warning: it lacks the {missing}"));
+        }
+        Ok(())
     }
 
     /// Restores everything that must be there before a pod starts.
@@ -310,17 +341,13 @@ impl Target<'_> {
         Ok(())
     }
 
-    async fn import_image(self, image: &SavedImage, mut bytes: impl Read) -> Result<()> {
-        // An upload needs its length, and an image may not fit in memory.
-        let mut file = tempfile::tempfile()?;
-        std::io::copy(&mut bytes, &mut file)?;
-        file.rewind()?;
+    async fn import_image(self, image: &SavedImage, bytes: Box<dyn Read + Send>) -> Result<()> {
         let name = NameParameters {
             name: image.name.clone(),
         };
         let imported = self
             .connection
-            .upload(ImportImage, &name, Upload::new(file)?)
+            .upload(ImportImage, &name, Upload::from_reader(bytes, image.length))
             .await?;
         if let Some(warning) = imported.warning {
             note(&format!("warning: {warning}"));

@@ -36,6 +36,10 @@ pub(super) struct Plan<'a> {
     pub(super) images: Vec<&'a SavedImage>,
     /// What exists and may differ. It has a step only if it is to be replaced.
     pub(super) conflicts: Vec<String>,
+    /// Whether the conflicts include objects or keys.
+    pub(super) state_differs: bool,
+    /// Whether they include images.
+    pub(super) images_differ: bool,
     /// What is needed, but not in the backup.
     pub(super) missing: Vec<String>,
     /// The Jobs and pods that are not started again.
@@ -102,6 +106,7 @@ impl<'a> Plan<'a> {
             Some(present) if objects::desired(resource, &present) == desired => return Ok(()),
             Some(_) => {
                 self.conflicts.push(title(saved));
+                self.state_differs = true;
                 if !self.replaces() {
                     return Ok(());
                 }
@@ -190,6 +195,7 @@ impl<'a> Plan<'a> {
                 self.values.extend(self.replaces().then_some(value));
             }
         }
+        self.state_differs |= !changed_buckets.is_empty();
         self.conflicts.extend(changed_buckets);
         self.missing.extend(absent_accounts);
         Ok(())
@@ -205,6 +211,7 @@ impl<'a> Plan<'a> {
                 }
                 self.conflicts
                     .push(format!("image {name}, in every namespace that uses it"));
+                self.images_differ = true;
                 if !self.replaces() {
                     continue;
                 }
