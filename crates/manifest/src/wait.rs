@@ -224,7 +224,9 @@ impl Claims {
                 .annotations()
                 .get(storage::SELECTED_NODE)
                 .is_some();
-        if is_assigned || !StorageClass(&class.value(None)).waits_for_consumer() {
+        // A database is bound without a pod.
+        let is_database = PersistentVolumeClaim(&claim).is_database();
+        if is_assigned || is_database || !StorageClass(&class.value(None)).waits_for_consumer() {
             return false;
         }
         let used = self

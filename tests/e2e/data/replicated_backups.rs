@@ -9,6 +9,7 @@ use crate::harness::{Cluster, Notes, Options, eventually, finish, machines};
 use crate::tests;
 
 tests! {
+    apply_waits_until_the_claim_of_a_database_is_bound: [],
     a_converted_claim_keeps_its_files_and_outlives_its_first_node: [WasmTargets, Members(3)],
     a_claim_whose_conversion_fails_stays_local_and_can_be_converted_later: [WasmTargets],
     a_backup_restores_a_replicated_claim_or_the_whole_cluster: [WasmTargets],
@@ -109,6 +110,18 @@ kind: PersistentVolumeClaim
 metadata: {name: orders, annotations: {coracle.dev/database: "true"}}
 spec: {storageClassName: replicated, accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}
 "#;
+
+fn apply_waits_until_the_claim_of_a_database_is_bound() {
+    let a = one();
+    a.until_ready("node/a");
+    a.write("orders.yaml", DATABASE);
+    let applied = a.coracle(&["apply", "-f", "orders.yaml", "--wait"]);
+    assert!(
+        !format!("{applied:?}").contains("first uses"),
+        "{applied:?}"
+    );
+    assert_eq!(a.field("pvc/orders", "/status/phase"), "Bound");
+}
 
 /// Unpacks the archive of a database, and returns its items.
 fn exported_items(cluster: &Cluster, archive: &str) -> String {
