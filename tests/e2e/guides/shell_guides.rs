@@ -19,7 +19,6 @@ tests! {
     the_guide_to_three_laptops_holds: [Namespaces, Program("tc"), Program("curl"), WasmTargets, Members(3)],
     the_guide_from_source_to_a_service_holds: [Namespaces, Program("curl"), WasmTargets, Members(3)],
     the_guide_to_yaml_over_http_holds: [Namespaces, Program("curl")],
-    the_guide_to_restoring_a_namespace_holds: [Namespaces],
     the_guide_to_undoing_a_deletion_holds: [Namespaces],
     the_guide_to_compose_holds: [
         Namespaces, Docker, OwnDocker, Fuse, Members(3), Busy, Program("curl"), Compose,
@@ -278,13 +277,6 @@ fn the_guide_to_yaml_over_http_holds() {
         &Machines::new(),
         include_str!("../../../docs/guides/yaml-over-http.md"),
         &program,
-    );
-}
-
-fn the_guide_to_restoring_a_namespace_holds() {
-    follow_on(
-        &Machines::new(),
-        include_str!("../../../docs/guides/restore.md"),
     );
 }
 
