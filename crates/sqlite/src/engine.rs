@@ -55,6 +55,9 @@ const CLIENT_SESSIONS_MAX: usize = 256;
 /// part in `REUSE_MEMORY_DIVISOR` of its memory. That bounds what the unused ones hold.
 const REUSE_SESSIONS_MAX: usize = 64;
 const REUSE_MEMORY_DIVISOR: usize = 8;
+/// While a client uses more memory than this, its sessions free their caches after a write.
+/// It would otherwise hold the pages of its last write to each of many databases.
+const WRITTEN_CACHE_BYTES_MAX: usize = 4 << 20;
 /// The bounds of a client's memory, in bytes. The minimum is enough for a few connections, and a
 /// client gets it even if the node has no spare memory.
 const MEMORY_MIN: u64 = 4 << 20;
@@ -166,6 +169,10 @@ impl Client {
         let sessions = CLIENT_SESSIONS_MAX - self.sessions.available_permits();
         sessions <= REUSE_SESSIONS_MAX
             && self.budget.used() <= self.budget.limit() / REUSE_MEMORY_DIVISOR
+    }
+
+    fn can_cache_writes(&self) -> bool {
+        self.budget.used() <= WRITTEN_CACHE_BYTES_MAX
     }
 
     fn admit_session(&self) -> Result<OwnedSemaphorePermit, DatabaseError> {

@@ -558,6 +558,10 @@ impl Session {
             self.database.limit_wal(&self.connection, usage);
             self.supervision.lock().is_trusted = false;
         }
+        if self.can_look_new() && !self.client.can_cache_writes() {
+            // A cache that stays costs only memory.
+            let _ = self.connection.release_memory();
+        }
         Some(turn)
     }
 

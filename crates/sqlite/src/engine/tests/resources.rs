@@ -98,3 +98,16 @@ fn statements_run_below_the_priority_of_the_process() {
     let expected = niceness() + crate::engine::threads::NICENESS;
     assert_eq!(RUNTIME.block_on(running).unwrap(), expected.min(19));
 }
+
+#[test]
+fn idle_sessions_do_not_each_keep_the_pages_that_they_have_written() {
+    let mut node = Node::new();
+    node.memory_limit = 256 * MIB;
+    let mut sessions: Vec<_> = (0..12).map(|_| node.open()).collect();
+    run(&mut sessions[0], "CREATE TABLE t (a)");
+    for session in &mut sessions {
+        assert_eq!(run(session, "INSERT INTO t VALUES (zeroblob(1000000))"), "");
+    }
+    let lent = node.budgets.spare_memory().lent();
+    assert!(lent < 6 * MIB, "{lent}");
+}
