@@ -169,7 +169,7 @@ async fn a_deployment_sleeps_and_is_woken() -> anyhow::Result<()> {
 
     assert_eq!(pods_after(&cluster, 9).await?, 5, "it does not wake");
     assert_eq!(pods_after(&cluster, 2).await?, 0, "it does not sleep again");
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

@@ -84,7 +84,7 @@ async fn a_wrong_password_is_a_crash_loop_and_the_right_one_heals_it() -> anyhow
     println!("GET express-api: {}", answer.trim());
     assert!(answer.starts_with("Hello from express-api"), "{answer}");
 
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

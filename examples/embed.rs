@@ -63,7 +63,7 @@ async fn main() -> anyhow::Result<()> {
         report(&format!("log of {first_pod}: {line}"));
     }
 
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     report("the cluster has stopped, and left nothing behind");
     Ok(())
 }

@@ -68,7 +68,7 @@ async fn life_of_a_website() -> anyhow::Result<()> {
     assert_eq!(config_maps.get("hosts").await?.data, None);
     assert_eq!(pods.list(&ListParams::default()).await?.items.len(), 0);
 
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

@@ -103,7 +103,7 @@ END
 #[tokio::main]
 async fn main() {
     let cluster = coracle::Cluster::builder().start().await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 END
   measure_new_crate cargo build
@@ -125,7 +125,7 @@ END
   cat >src/lib.rs <<END
 #[tokio::test]
 async fn a_cluster_starts() {
-    coracle::Cluster::builder().nodes(0).fake_nodes(1).start().await.unwrap().shutdown().await;
+    coracle::Cluster::builder().nodes(0).fake_nodes(1).start().await.unwrap().shutdown().await.unwrap();
 }
 END
   measure_new_crate cargo test

@@ -38,7 +38,7 @@ async fn hello(builder: ClusterBuilder, members: u64) {
         .wait_for("daemonset/hello", ready.as_str(), Duration::from_mins(5))
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,7 +49,7 @@ async fn idle_hour() {
         .apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: late}}")
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,7 +65,7 @@ async fn idle_hour_with_nodes() {
         .wait_for("node/fake-1", "Ready", Duration::ZERO)
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,7 +93,7 @@ async fn chatty_on_three() {
     let pods = kube::Api::<Pod>::default_namespaced(cluster.client());
     let log = pods.logs("chatty-0", &Default::default()).await.unwrap();
     assert_eq!(log.matches("heartbeat 250\n").count(), 3, "{log}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -115,17 +115,29 @@ async fn crash_loop() {
     tokio::time::sleep(Duration::from_hours(1)).await;
     let status = pods(&cluster).await.remove(0).status.unwrap();
     assert!(status.container_statuses.unwrap()[0].restart_count > 10);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn start_and_stop() {
-    virtual_cluster().start().await.unwrap().shutdown().await;
+    virtual_cluster()
+        .start()
+        .await
+        .unwrap()
+        .shutdown()
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn hundred_starts() {
     for _ in 0..100 {
-        virtual_cluster().start().await.unwrap().shutdown().await;
+        virtual_cluster()
+            .start()
+            .await
+            .unwrap()
+            .shutdown()
+            .await
+            .unwrap();
     }
 }

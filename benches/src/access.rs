@@ -56,7 +56,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         "us",
         Target::AtMost(10.0),
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

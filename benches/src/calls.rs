@@ -112,8 +112,8 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
             extism_new.micros.push(extism.call("new", 1_000)?);
         }
     }
-    cluster.shutdown().await;
-    blocking_cluster.shutdown().await;
+    cluster.shutdown().await?;
+    blocking_cluster.shutdown().await?;
 
     // `scripts/bench-ratios.py` finds two of the ratios by their labels.
     let nanos = bare_import.rounds.median() * 1e3;

@@ -50,7 +50,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         "%",
         Target::AtMost(3.0),
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 
@@ -85,7 +85,7 @@ pub(crate) async fn limits(report: &mut Report) -> anyhow::Result<()> {
     }
     idle(report).await?;
     answers(report, &cluster).await?;
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     requests(report).await
 }
 
@@ -121,7 +121,7 @@ async fn requests(report: &mut Report) -> anyhow::Result<()> {
     let with = work(&cluster, "with", &json!({"requests": {"cpu": "500m"}})).await?;
     let what = "work on busy cores: a request of 500m speeds it up by";
     report.figure(what, without.div_duration_f64(with), "times", Target::None);
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 
@@ -187,7 +187,7 @@ async fn used(
     let path = format!("{PODS}/spin");
     send(
         cluster,
-        Request::new(Method::Delete, &*path, UserInfo::default()),
+        Request::new(Method::Delete, &*path, UserInfo::admin("admin")),
     )
     .await?;
     until_gone(cluster, &path).await?;

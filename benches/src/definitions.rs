@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use coracle::Cluster;
-use coracle::api::{Body, Method, Request, UserInfo};
+use coracle_api::{Body, Method, Request, UserInfo};
 use serde_json::{Value, json};
 
 use crate::objects::{get, send};
@@ -51,7 +51,7 @@ fn fields(count: usize, value: impl Fn(usize) -> Value) -> Value {
 fn request(method: Method, path: &str, body: &Value) -> Request {
     Request {
         body: Body::Bytes(body.to_string().into()),
-        ..Request::new(method, path, UserInfo::default())
+        ..Request::new(method, path, UserInfo::admin("admin"))
     }
 }
 
@@ -125,7 +125,7 @@ async fn requests(report: &mut Report) -> anyhow::Result<()> {
         "",
         Target::AtMost(1.5),
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 
@@ -197,6 +197,6 @@ async fn many(report: &mut Report) -> anyhow::Result<()> {
         started.elapsed(),
         Target::None,
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }

@@ -34,7 +34,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         Target::AtMost(2000.0),
     );
     empty_namespaces(&cluster, report).await?;
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
 
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder()
@@ -63,12 +63,12 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         report.time(what, time, target);
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 
 async fn deleted(cluster: &Cluster, grace: Option<u32>) -> anyhow::Result<Duration> {
-    let mut request = Request::new(Method::Delete, PODS, UserInfo::default());
+    let mut request = Request::new(Method::Delete, PODS, UserInfo::admin("admin"));
     if let Some(seconds) = grace {
         request = request.query("gracePeriodSeconds", seconds.to_string());
     }
@@ -92,7 +92,7 @@ async fn empty_namespaces(cluster: &Cluster, report: &mut Report) -> anyhow::Res
         let gone = async {
             send(
                 cluster,
-                Request::new(Method::Delete, path.clone(), UserInfo::default()),
+                Request::new(Method::Delete, path.clone(), UserInfo::admin("admin")),
             )
             .await?;
             until_gone(cluster, &path).await

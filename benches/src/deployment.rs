@@ -24,7 +24,7 @@ pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
         four(&cluster).await?,
         Target::None,
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
 
     // An HTTP component is Ready at once. A guest that serves nothing has to run for a second
     // first.
@@ -45,7 +45,7 @@ pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
         four(&cluster).await?,
         Target::AtMost(50.0),
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
 
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder()
@@ -71,7 +71,7 @@ pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
         time,
         Target::AtMost(500.0),
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
 
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder()
@@ -101,7 +101,7 @@ pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
         .await?;
     report.time("  all of them Ready", started.elapsed(), Target::None);
     report.time("  the CPU time of it all", cpu.used()?, Target::None);
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 
@@ -135,7 +135,7 @@ async fn run(cluster: &Cluster, name: &str, replicas: usize) -> anyhow::Result<(
 
 async fn remove(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     let path = format!("{DEPLOYMENTS}/{name}");
-    let request = Request::new(Method::Delete, path, UserInfo::default())
+    let request = Request::new(Method::Delete, path, UserInfo::admin("admin"))
         .query("propagationPolicy", "Background");
     send(cluster, request).await?;
     until_count(cluster, PODS, None, 0).await

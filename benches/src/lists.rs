@@ -61,7 +61,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
             outside(&cluster, report, &what, version, accept, target)?;
         }
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

@@ -25,11 +25,11 @@ pub(crate) async fn send(cluster: &Cluster, request: Request) -> anyhow::Result<
 }
 
 pub(crate) fn get(path: &str) -> Request {
-    Request::new(Method::Get, path, UserInfo::default())
+    Request::new(Method::Get, path, UserInfo::admin("admin"))
 }
 
 pub(crate) fn post(path: &str, object: Value) -> Request {
-    Request::new(Method::Post, path, UserInfo::default()).json(object)
+    Request::new(Method::Post, path, UserInfo::admin("admin")).json(object)
 }
 
 /// Returns a pod that takes about 2.5 kB when stored, like a typical pod of a Deployment.

@@ -64,7 +64,7 @@ async fn new_instances(report: &mut Report, component: &[u8]) -> Result<()> {
     own.report(report, "Rust, initialized, a new instance for each call");
     beside(report, &own, &peer, Target::AtMost(1.3));
     plain.report(report, "  without the initialization");
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 
@@ -81,7 +81,7 @@ async fn reused_rust(report: &mut Report, component: &[u8]) -> Result<()> {
     own.report(report, "Rust, a reused instance");
     beside(report, &own, &peer, Target::AtMost(1.6));
     counting.report(report, "  with fuel");
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 
@@ -136,7 +136,7 @@ async fn python(report: &mut Report, wanted: impl Fn(&str) -> bool, scratch: &Pa
             Target::None,
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

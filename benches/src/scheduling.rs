@@ -39,7 +39,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         Target::AtMost(1000.0),
     )
     .await?;
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder()
         .nodes(0)
@@ -63,7 +63,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     .await;
     result?;
     report.time("  and all of them Running, after that", time, Target::None);
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn make_node(cluster: &Cluster, number: usize) -> anyhow::Resul
     let node = json!({"kind": "Node", "apiVersion": "v1", "metadata": {"name": name, "labels": {SITE: "one"}}});
     send(
         cluster,
-        Request::new(Method::Post, "/api/v1/nodes", UserInfo::default()).json(node),
+        Request::new(Method::Post, "/api/v1/nodes", UserInfo::admin("admin")).json(node),
     )
     .await?;
     let status = json!({"status": {"capacity": room, "allocatable": room, "conditions": [ready]}});
@@ -113,7 +113,7 @@ pub(crate) async fn make_node(cluster: &Cluster, number: usize) -> anyhow::Resul
 }
 
 pub(crate) async fn patch(cluster: &Cluster, path: String, change: &Value) -> anyhow::Result<()> {
-    let request = Request::new(Method::Patch, path, UserInfo::default());
+    let request = Request::new(Method::Patch, path, UserInfo::admin("admin"));
     send(
         cluster,
         request

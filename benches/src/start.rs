@@ -32,7 +32,7 @@ async fn starts(builder: impl Fn() -> ClusterBuilder) -> anyhow::Result<Duration
     let mut times = Vec::new();
     for _ in 0..RUNS {
         let (time, cluster) = timed(builder().start()).await;
-        cluster?.shutdown().await;
+        cluster?.shutdown().await?;
         times.push(time);
     }
     Ok(median(times))

@@ -75,7 +75,7 @@ async fn creates(path: &str, object: &Value, requests: usize) -> anyhow::Result<
         "found {found} objects, expected {}",
         there + requests
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     let cluster = Cluster::builder()
         .nodes(0)
         .data_dir(directory.path())
@@ -86,6 +86,6 @@ async fn creates(path: &str, object: &Value, requests: usize) -> anyhow::Result<
         kept == found,
         "{kept} of {found} objects remain after a restart"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok((requests as f64 / seconds, cpu))
 }

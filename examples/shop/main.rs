@@ -85,7 +85,7 @@ async fn main() -> anyhow::Result<()> {
         .route("/rules/{name}", put(install).delete(remove))
         .route("/quote/{name}/{sku}/{count}", get(quote))
         .layer(DefaultBodyLimit::max(MAX_UPLOAD_BYTES))
-        .with_state(Arc::new(cluster));
+        .with_state(cluster);
 
     let argument = std::env::args().nth(1);
     let address = argument.as_deref().unwrap_or("127.0.0.1:3000");
@@ -112,7 +112,7 @@ fn plugin_error(error: PluginError) -> HttpError {
 
 /// Installs or updates a rule. The previous version keeps serving until the new one is ready.
 async fn install(
-    State(cluster): State<Arc<Cluster>>,
+    State(cluster): State<Cluster>,
     Path(name): Path<String>,
     component: Bytes,
 ) -> Result<String, HttpError> {
@@ -132,7 +132,7 @@ async fn install(
 }
 
 async fn remove(
-    State(cluster): State<Arc<Cluster>>,
+    State(cluster): State<Cluster>,
     Path(name): Path<String>,
 ) -> Result<String, HttpError> {
     let rule = cluster.find_plugin::<Rule>(&format!("rules/{name}")).await;
@@ -151,7 +151,7 @@ struct QuoteRequest {
 
 /// Asks a rule for a price.
 async fn quote(
-    State(cluster): State<Arc<Cluster>>,
+    State(cluster): State<Cluster>,
     Path(request): Path<QuoteRequest>,
 ) -> Result<String, HttpError> {
     let QuoteRequest { name, sku, count } = request;

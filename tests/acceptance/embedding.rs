@@ -14,7 +14,7 @@ fn without_nodes() -> ClusterBuilder {
 
 async fn read(cluster: &Cluster, path: &str) -> Value {
     cluster
-        .request(Request::new(Method::Get, path, UserInfo::default()))
+        .request(Request::new(Method::Get, path, UserInfo::admin("admin")))
         .await
         .value()
 }
@@ -41,7 +41,7 @@ async fn a_restart_keeps_every_object_as_it_was() {
     let before = read(&cluster, "/api/v1/namespaces/default/configmaps").await;
     let token = cluster.token();
     let authority = cluster.ca_certificate();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let cluster = without_nodes()
         .data_dir(directory.path())
@@ -60,7 +60,7 @@ async fn a_restart_keeps_every_object_as_it_was() {
         (token, authority)
     );
     cluster.apply(&config_map("map-7", "third")).await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -84,14 +84,15 @@ async fn a_data_directory_belongs_to_one_cluster_at_a_time() {
             directory.path().display()
         )
     );
-    first.shutdown().await;
+    first.shutdown().await.unwrap();
     without_nodes()
         .data_dir(directory.path())
         .start()
         .await
         .unwrap()
         .shutdown()
-        .await;
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -111,7 +112,7 @@ async fn a_failed_start_releases_the_data_directory() {
 async fn a_member_that_cannot_start_stops_those_before_it() {
     let directory = tempfile::tempdir().unwrap();
     let builder = || without_nodes().members(3).data_dir(directory.path());
-    builder().start().await.unwrap().shutdown().await;
+    builder().start().await.unwrap().shutdown().await.unwrap();
     let log = |member: u8| directory.path().join(format!("member-{member}/raft.log"));
     std::fs::copy(log(1), log(2)).unwrap();
     let error = builder().start().await.unwrap_err();
@@ -148,7 +149,7 @@ async fn the_data_of_a_running_cluster_cannot_be_deleted() {
                 "{error}"
             );
         }
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
         coracle::delete_data(&data).unwrap();
         assert!(!data.exists());
     }
@@ -170,10 +171,10 @@ async fn a_shutdown_releases_the_address() {
             .starts_with(&format!("cannot listen on {address}")),
         "{taken}"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let again = without_nodes().listen(address).start().await.unwrap();
     assert_eq!(again.address(), Some(address));
-    again.shutdown().await;
+    again.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -273,7 +274,8 @@ async fn a_bad_manifest_is_refused_as_a_whole() {
 async fn a_cluster_without_a_wasm_node_takes_no_image() {
     let cluster = without_nodes().fake_nodes(1).start().await.unwrap();
     let error = cluster
-        .add_image("example.com/a:1", b"\0asm\x01\0\0\0")
+        .import_image("example.com/a:1", "(module)")
+        .await
         .unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -346,6 +348,41 @@ async fn no_pod_can_mount_the_default_or_a_custom_code_cache() {
             },
         );
         assert!(is_hidden.await, "a pod has mounted {}", directory.display());
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_cluster_outlives_a_handle_and_any_handle_shuts_it_down() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = without_nodes().data_dir(directory.path());
+    let cluster = builder.clone().start().await.unwrap();
+    drop(cluster.clone());
+    cluster.apply(config_map("notes", "kept")).await.unwrap();
+
+    let other = cluster.clone();
+    let first = tokio::spawn(async move { other.shutdown().await });
+    cluster.stopped().await;
+    cluster.shutdown().await.unwrap();
+    let restarted = builder.start().await.unwrap();
+    first.await.unwrap().unwrap();
+    let error = cluster.member(1).start().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Stopped);
+    restarted.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_request_has_only_the_permissions_of_its_user_even_without_a_name() {
+    let cluster = without_nodes().start().await.unwrap();
+    for name in ["tenant", ""] {
+        let user = UserInfo {
+            name: name.to_owned(),
+            ..UserInfo::default()
+        };
+        let request = Request::new(Method::Get, "/api/v1/secrets", user);
+        assert_eq!(cluster.request(request.clone()).await.status, 403);
+        let response = cluster.member(1).request(request).await.unwrap();
+        assert_eq!(response.status, 403);
+    }
+    cluster.shutdown().await.unwrap();
 }

@@ -56,7 +56,7 @@ async fn run(cluster: &Cluster, name: &str, image: &str, mut container: Value, m
 
 async fn request_json(cluster: &Cluster, method: Method, path: &str) -> Value {
     cluster
-        .request(Request::new(method, path, UserInfo::default()))
+        .request(Request::new(method, path, UserInfo::admin("admin")))
         .await
         .value()
 }
@@ -151,7 +151,7 @@ async fn a_result_is_an_exit_code_and_a_panic_is_a_crash() {
             "{end}"
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,7 +173,7 @@ async fn a_crashing_function_backs_off_on_the_virtual_clock() {
             .collect::<Vec<_>>(),
         [0, 10, 20, 40]
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,7 +219,7 @@ async fn a_function_has_its_arguments_environment_and_log() {
         "Error: the end",
     ];
     assert_eq!(lines, expected);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,7 +282,7 @@ async fn containers_share_volumes_follow_a_config_map_and_cannot_write_to_read_o
         (!directory.exists()).then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -314,7 +314,11 @@ async fn a_stop_signals_a_function_that_listens_for_it_and_aborts_any_other() {
         )
         .await;
         let held = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"finalizers": ["example.com/held"]}});
-        let patch = Request::new(Method::Patch, format!("{PODS}/{name}"), UserInfo::default());
+        let patch = Request::new(
+            Method::Patch,
+            format!("{PODS}/{name}"),
+            UserInfo::admin("admin"),
+        );
         assert!(
             cluster
                 .request(
@@ -340,7 +344,7 @@ async fn a_stop_signals_a_function_that_listens_for_it_and_aborts_any_other() {
             "{name}"
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -375,7 +379,7 @@ async fn terminating_a_container_or_its_member_closes_its_tasks_ports_and_connec
         .await;
         assert!(listener.accept().await.is_err() && context.listen(81).is_err());
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -422,7 +426,7 @@ async fn functions_connect_as_their_pods_and_policies_hold() {
     cluster.connect("db", 5432).await.unwrap();
     drop(listener);
     db.listen(5432).unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -445,7 +449,7 @@ async fn a_function_that_retries_a_connection_without_a_pause_lets_the_clock_adv
         .wait_for("pod/p", "phase=Succeeded", TIMEOUT)
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -501,7 +505,7 @@ async fn probes_and_the_functions_own_report_decide_readiness_and_restarts() {
         })
         .await;
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -526,7 +530,7 @@ async fn a_function_pod_is_only_scheduled_on_nodes_with_the_function() {
         "1 node(s) didn't have the function that the pod's image names",
     )
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -552,11 +556,11 @@ async fn unsupported_features_of_a_function_pod_are_rejected_with_the_reason() {
     let confined = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: hosts, annotations: {{{}: 'https://example.com'}}}},
         spec: {{containers: [{{name: c, image: lent}}]}}}}",
-        coracle::api::annotations::outgoing::ALLOWED_HOSTS
+        coracle_api::annotations::outgoing::ALLOWED_HOSTS
     );
     cluster.apply(&confined).await.unwrap();
     until_it_reports(&cluster, "hosts", "restricts only WebAssembly").await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let idle = async |_| ();
     for (builder, words) in [
@@ -627,7 +631,7 @@ async fn webassembly_runs_beside_functions_on_a_node_but_not_in_one_pod() {
         )
         .await;
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -658,7 +662,7 @@ async fn a_claim_outlives_the_host_and_a_node_withdraws_what_its_host_has_lost()
         request_json(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"]["labels"]["services.coracle.dev/web"]
             .is_string()
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let (second, mut contexts) = with_context_channel(durable());
     let cluster = second.start().await.unwrap();
@@ -682,5 +686,5 @@ async fn a_claim_outlives_the_host_and_a_node_withdraws_what_its_host_has_lost()
             .unwrap(),
         "yes"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

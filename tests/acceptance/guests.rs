@@ -72,7 +72,7 @@ async fn a_deployment_of_a_module_becomes_available() {
         read(&cluster, "/api/v1/nodes/coracle").await["status"]["capacity"]["cpu"],
         "4"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert!(real.elapsed() < REAL_TIME_MAX);
 }
 
@@ -131,7 +131,7 @@ async fn a_guest_that_spins_takes_time_and_can_be_killed() {
     let gone = Request::new(
         Method::Delete,
         "/api/v1/namespaces/default/pods/spin",
-        UserInfo::default(),
+        UserInfo::admin("admin"),
     );
     assert!(cluster.request(gone).await.is_success());
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -178,7 +178,7 @@ async fn guests_stop_with_their_cluster() {
     one.wait_for("pod/spin", "Ready", Duration::from_mins(1))
         .await
         .unwrap();
-    one.shutdown().await;
+    one.shutdown().await.unwrap();
     // A guest that kept spinning would delay this for minutes.
     let real = Instant::now();
     tokio::time::sleep(Duration::from_hours(10)).await;
@@ -192,7 +192,7 @@ async fn an_import_ends_the_back_off_of_a_pod_that_waits_for_the_image() {
     cluster.apply(pod).await.unwrap();
     // The backoff has reached five minutes by then.
     tokio::time::sleep(std::time::Duration::from_secs(400)).await;
-    cluster.add_image("late", COMMAND.as_bytes()).unwrap();
+    cluster.import_image("late", COMMAND).await.unwrap();
     cluster
         .wait_for(
             "pod/late",

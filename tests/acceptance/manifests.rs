@@ -91,7 +91,7 @@ fn job(image: &str) -> String {
 
 async fn read(cluster: &Cluster, path: &str) -> Option<Value> {
     let response = cluster
-        .request(Request::new(Method::Get, path, UserInfo::default()))
+        .request(Request::new(Method::Get, path, UserInfo::admin("admin")))
         .await;
     response.is_success().then(|| response.value())
 }
@@ -780,5 +780,5 @@ async fn a_deletion_in_a_version_that_the_crd_does_not_serve_is_rejected() {
     };
     cluster.apply(&pot("v1")).await.unwrap();
     assert!(cluster.delete(&pot("v1beta1")).await.is_err());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -16,11 +16,15 @@ fn three() -> ClusterBuilder {
 
 fn create(name: &str) -> Request {
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
-    Request::new(Method::Post, MAPS, UserInfo::default()).json(map)
+    Request::new(Method::Post, MAPS, UserInfo::admin("admin")).json(map)
 }
 
 fn read(name: &str) -> Request {
-    Request::new(Method::Get, format!("{MAPS}/{name}"), UserInfo::default())
+    Request::new(
+        Method::Get,
+        format!("{MAPS}/{name}"),
+        UserInfo::admin("admin"),
+    )
 }
 
 #[track_caller]
@@ -70,7 +74,7 @@ async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_names
         Request::new(
             Method::Get,
             "/api/v1/namespaces/n0/pods/p",
-            UserInfo::default(),
+            UserInfo::admin("admin"),
         )
     };
     eventually("the pod runs", Duration::from_mins(1), async || {
@@ -83,7 +87,7 @@ async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_names
         let path = format!("/api/v1/namespaces/n{number}/configmaps");
         succeeded(
             &cluster
-                .request(Request::new(Method::Post, path, UserInfo::default()).json(map))
+                .request(Request::new(Method::Post, path, UserInfo::admin("admin")).json(map))
                 .await,
         );
     }
@@ -100,7 +104,8 @@ async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_names
             "{refused}"
         );
     }
-    let namespace = |method| Request::new(method, "/api/v1/namespaces/n0", UserInfo::default());
+    let namespace =
+        |method| Request::new(method, "/api/v1/namespaces/n0", UserInfo::admin("admin"));
     succeeded(&cluster.request(namespace(Method::Delete)).await);
     eventually(
         "the namespace is gone",
@@ -109,7 +114,7 @@ async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_names
     )
     .await;
     succeeded(&cluster.request(create("more")).await);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -124,7 +129,7 @@ async fn a_write_through_one_member_is_immediately_visible_on_all_others() {
             }
         }
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,7 +168,7 @@ async fn a_cluster_survives_the_loss_of_any_member_and_takes_it_back() {
     }
     let again = cluster.member(1).start().await.unwrap_err();
     assert_eq!(again.to_string(), "member 1 is already running");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -181,7 +186,7 @@ async fn without_a_majority_nothing_is_written_and_nothing_stale_is_read() {
     succeeded(&cluster.member(1).request(content).await.unwrap());
     cluster.member(2).start().await.unwrap();
     create_with_retries(&cluster, 1, "after").await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -208,7 +213,7 @@ async fn members_that_were_all_killed_have_everything_that_was_acknowledged() {
         .members()
         .into_iter()
         .for_each(|id| cluster.member(id).kill());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     coracle::rotate_keys(&directory.path().join("data")).unwrap();
     let cluster = builder().start().await.unwrap();
     for number in 0..50 {
@@ -220,7 +225,7 @@ async fn members_that_were_all_killed_have_everything_that_was_acknowledged() {
                 .unwrap(),
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     for other in [1, 5] {
         let refused = builder().members(other).start().await.unwrap_err();
         assert!(
@@ -250,7 +255,7 @@ async fn members_elect_and_replace_their_leader_under_virtual_time() {
         cluster.member(leader).status().await.unwrap().role,
         "follower"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -300,7 +305,7 @@ async fn an_idle_hour_has_no_heartbeats_and_failures_after_it_are_noticed_as_soo
             .await
             .unwrap(),
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -327,7 +332,7 @@ async fn a_stopping_leader_transfers_leadership_without_downtime() {
             .await
             .unwrap(),
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -350,5 +355,5 @@ async fn a_starting_member_holds_no_lock_while_it_waits() {
     unlocked(member.stop()).await;
     unlocked(member.start()).await.unwrap();
     assert!(member.is_running());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

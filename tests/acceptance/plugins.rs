@@ -58,7 +58,7 @@ async fn a_plugin_is_deployed_called_updated_and_removed() {
             assert_refused(result, PluginErrorKind::NotFound, "acme/pricing");
         }
         assert!(images(&cluster).await.is_empty());
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
 }
 
@@ -75,7 +75,7 @@ async fn no_call_fails_during_an_update() {
         for _ in 0..6 {
             assert_eq!(quote(&plugin, 1).await.unwrap(), 2);
         }
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
 }
 
@@ -99,7 +99,7 @@ async fn deploying_the_same_again_changes_nothing_but_new_settings_roll_out() {
     assert_ne!(of_pods(&cluster, "/metadata/uid").await, pods);
     assert_eq!(quote(&plugin, 1).await.unwrap(), 7);
     assert_eq!(images(&cluster).await.len(), 1);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +113,7 @@ async fn an_update_keeps_the_settings() {
     plugin.update(priced(2)).await.unwrap();
     assert_eq!(quote(&plugin, CALLS).await.unwrap(), 1);
     assert_eq!(quote(&plugin, CALLS).await.unwrap(), 2);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,7 +150,7 @@ async fn a_version_that_does_not_start_is_rolled_back_promptly_with_its_cause() 
 
         assert_eq!(of_pods(&cluster, "/metadata/uid").await, pods);
         assert!(start.elapsed() < Duration::from_secs(20));
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
 }
 
@@ -162,7 +162,7 @@ async fn a_new_plugin_that_does_not_start_leaves_nothing_behind() {
     assert_refused(result, PluginErrorKind::StartFailed, "unreachable");
     assert!(objects(&cluster).await.is_empty());
     assert!(images(&cluster).await.is_empty());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,7 +178,7 @@ async fn a_rollback_restores_the_serving_version_after_an_abandoned_rollout() {
     changed["spec"]["template"]["spec"]["containers"][0]["image"] = abandoned.into();
     changed["metadata"]["resourceVersion"].take();
     let path = "/apis/apps/v1/namespaces/acme/deployments/pricing";
-    let request = Request::new(Method::Put, path, UserInfo::default()).json(changed);
+    let request = Request::new(Method::Put, path, UserInfo::admin("admin")).json(changed);
     assert!(cluster.request(request).await.is_success());
     let has_problem = async || plugin.status().await.unwrap().problem;
     let problem = eventually("the status shows the problem", TIMEOUT, has_problem).await;
@@ -187,7 +187,7 @@ async fn a_rollback_restores_the_serving_version_after_an_abandoned_rollout() {
     let result = plugin.update(trapping_at_start()).await;
     assert_refused(result, PluginErrorKind::StartFailed, "unreachable");
     assert_settled(&cluster, &plugin, 150).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,7 +203,7 @@ async fn concurrent_changes_take_turns() {
     let succeeded: Vec<bool> = results.iter().map(Result::is_ok).collect();
     assert_eq!(succeeded, [true, false, true, false]);
     assert_settled(&cluster, &plugin, 4).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -221,7 +221,7 @@ async fn a_change_whose_future_is_dropped_finishes_or_rolls_back() {
     assert!(plugin.update(trapping_at_start()).now_or_never().is_none());
     wait_for_turn().await;
     assert_settled(&cluster, &plugin, 150).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -244,7 +244,7 @@ async fn one_replica_runs_on_the_hosts_node_and_several_spread() {
     cluster.member(1).kill();
     cluster.member(2).lead().await.unwrap();
     assert_eq!(quote(&plugin, 1).await.unwrap(), 2);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -259,7 +259,7 @@ async fn one_of_two_replicas_runs_on_the_hosts_node_even_if_that_is_the_busiest(
     let nodes = of_pods(&cluster, "/spec/nodeName").await;
     assert_eq!(nodes[0], "coracle-1");
     assert_ne!(nodes[1], "coracle-1");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -269,7 +269,7 @@ async fn a_plugin_passes_the_strictest_pod_security_and_avoids_fake_nodes() {
     let plugin = pricing(&cluster, priced(1)).replicas(2);
     plugin.deploy().await.unwrap();
     assert_eq!(of_pods(&cluster, "/spec/nodeName").await, ["coracle"; 2]);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -315,7 +315,7 @@ async fn the_host_lists_plugins_and_reads_their_logs_and_metrics() {
     // The stream ends with the replicas that it follows.
     plugin.remove().await.unwrap();
     while followed.next().await.is_some() {}
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -351,7 +351,7 @@ async fn a_call_that_traps_or_exceeds_a_limit_fails_alone() {
     assert!(quote(&plugin, GROW_128_MIB).await.is_ok());
     let error = quote(&plugin, SPIN).await.unwrap_err();
     assert_eq!(error.kind(), CallErrorKind::OutOfFuel);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -367,5 +367,5 @@ async fn fuel_is_counted_only_if_the_host_asks_for_it() {
     let counted = pricing(&cluster, priced(2)).fuel(u64::MAX);
     counted.deploy().await.unwrap();
     assert!(fuel().await > Some(0));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -91,7 +91,7 @@ async fn until_taken_over(cluster: &Cluster, node: &str, born_on: &str) {
 
 async fn send_get(cluster: &Cluster, path: &str) -> Response {
     cluster
-        .request(Request::new(Method::Get, path, UserInfo::default()))
+        .request(Request::new(Method::Get, path, UserInfo::admin("admin")))
         .await
 }
 
@@ -122,7 +122,7 @@ async fn maps(cluster: &Cluster) -> (Vec<String>, u64) {
 
 /// Checks that a client that last saw this revision is told to relist.
 async fn check_expired(cluster: &Cluster, revision: u64) {
-    let exactly = Request::new(Method::Get, MAPS, UserInfo::default())
+    let exactly = Request::new(Method::Get, MAPS, UserInfo::admin("admin"))
         .query("resourceVersion", revision.to_string())
         .query("resourceVersionMatch", "Exact");
     let exactly = cluster.request(exactly).await;
@@ -164,7 +164,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     let (_, seen) = maps(&cluster).await;
     let token = cluster.token();
     let authority = cluster.ca_certificate();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let new = directory.path().join("new");
     let keys = directory.path().join("keys");
@@ -189,7 +189,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     cluster.save_backup(&second, None).await.unwrap();
     let node = send_get(&cluster, "/api/v1/nodes/new").await.value();
     let (_, seen) = maps(&cluster).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let again = restore_backup(
         &second,
         &BackupKey::Found,
@@ -214,7 +214,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
         ["before", "kube-root-ca.crt", "later"]
     );
     check_expired(&cluster, seen).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -224,7 +224,7 @@ async fn the_restore_of_a_backup_from_before_a_recovery_does_not_move_the_revisi
     let file = directory.path().join("a.backup");
     let cluster = without_nodes().data_dir(&data).start().await.unwrap();
     cluster.save_backup(&file, None).await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     recover(&data, None).unwrap();
     let cluster = without_nodes().data_dir(&data).start().await.unwrap();
@@ -233,14 +233,14 @@ async fn the_restore_of_a_backup_from_before_a_recovery_does_not_move_the_revisi
         create(&cluster, &format!("map-{number}")).await;
     }
     let (_, seen) = maps(&cluster).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let new = directory.path().join("new");
     restore_backup(&file, &BackupKey::Found, &new, None).unwrap();
     let cluster = without_nodes().data_dir(&new).start().await.unwrap();
     let (_, now) = maps(&cluster).await;
     assert!(now > seen, "{now} after {seen}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -259,7 +259,7 @@ async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
         .save_backup(&file, Some("correct horse"))
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let key = BackupKey::Passphrase("correct horse".into());
     let summary = inspect_backup(&file, &key).unwrap();
     assert_eq!(summary.objects["members.coracle.dev"], 3);
@@ -271,7 +271,7 @@ async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
         .unwrap();
     until_taken_over(&cluster, "n-2", "n-3").await;
     assert_eq!(maps(&cluster).await.0, ["a", "kube-root-ca.crt"]);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -284,7 +284,7 @@ async fn a_failed_restore_creates_and_changes_nothing() {
         .save_backup(&file, Some("correct horse"))
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let target = directory.path().join("target");
     let names = |directory: &Path| {
         let mut names: Vec<_> = std::fs::read_dir(directory)
@@ -323,7 +323,7 @@ async fn a_recovered_survivor_keeps_its_complete_log() {
         in_use.to_string().ends_with("is in use by another process"),
         "{in_use}"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let unknown = recover(data, Some(9)).unwrap_err();
     assert!(
@@ -359,7 +359,7 @@ async fn a_recovered_survivor_keeps_its_complete_log() {
     check_expired(&cluster, seen).await;
     create(&cluster, "alone").await;
     assert!(cluster.member(1).is_leader());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -367,13 +367,13 @@ async fn recovery_uses_the_log_of_the_chosen_member() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path();
     let cluster = three_members_with_one_lagging(data, "n-3").await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let recovered = recover(data, Some(3)).unwrap();
     assert_eq!(recovered.member, 3);
     let cluster = machine("n").data_dir(data).start().await.unwrap();
     until_taken_over(&cluster, "n", "n-3").await;
     assert_eq!(maps(&cluster).await.0, ["everywhere", "kube-root-ca.crt"]);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -396,7 +396,7 @@ async fn a_cluster_of_one_can_be_recovered_again_and_again() {
             check_expired(&cluster, seen).await;
         }
         (_, seen) = maps(&cluster).await;
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
         recover(directory.path(), None).unwrap();
     }
     let nothing = recover(&directory.path().join("elsewhere"), None).unwrap_err();
@@ -419,7 +419,7 @@ async fn the_pod_range_of_the_first_start_outlives_a_restart_and_a_restore() {
         .await
         .unwrap();
     cluster.save_backup(&file, None).await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     restore_backup(&file, &BackupKey::Found, &new, None).unwrap();
     for directory in [data, new] {
         let cluster = without_nodes()
@@ -432,7 +432,7 @@ async fn the_pod_range_of_the_first_start_outlives_a_restart_and_a_restore() {
             send_get(&cluster, "/api/v1/nodes/fake-0").await.value()["spec"]["podCIDR"],
             "10.64.0.0/24"
         );
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
         let other = without_nodes()
             .data_dir(&directory)
             .pod_range([10, 80, 0, 0].into(), 12);

@@ -50,7 +50,7 @@ async fn roll_out(cluster: &Cluster, name: &str, image: &str, replicas: usize) {
 
 async fn list(cluster: &Cluster, resource: &str) -> Vec<Value> {
     let path = format!("/api/v1/{resource}");
-    let request = Request::new(Method::Get, path, UserInfo::default());
+    let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
     let list = cluster.request(request).await.value();
     list["items"].as_array().cloned().unwrap()
 }
@@ -79,7 +79,7 @@ async fn a_node_runs_more_pods_than_its_pod_cidr_holds_and_still_updates_one() {
     let nodes = list(&cluster, "nodes").await;
     assert_eq!(nodes[0]["status"]["allocatable"]["pods"], "10k");
     assert_eq!(nodes[0]["spec"]["podCIDR"], "10.42.0.0/24");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,5 +88,5 @@ async fn the_pods_of_three_nodes_beyond_their_pod_cidrs_have_different_addresses
     let cluster = builder().members(3).start().await.unwrap();
     roll_out(&cluster, "many", "listen:1", 420).await;
     assert_addresses(&cluster, 420).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

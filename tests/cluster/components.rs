@@ -247,7 +247,7 @@ async fn read(cluster: &Cluster, path: &str) -> Value {
         .request(Request::new(
             Method::Get,
             format!("/api/v1/{path}"),
-            UserInfo::default(),
+            UserInfo::admin("admin"),
         ))
         .await
         .value()

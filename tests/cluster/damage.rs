@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::Path;
 
-use coracle::api::resources::CONFIG_MAPS;
-use coracle::api::{Attributes, Method, ObjectKey, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, Error, ErrorKind};
+use coracle_api::resources::CONFIG_MAPS;
+use coracle_api::{Attributes, Method, ObjectKey, Request, UserInfo};
 use coracle_disk::{DataDirectory, Event, Wal};
 use coracle_raft::{LogEntry, PersistId, WalBatch};
 use coracle_store::{Entry, Transaction, Write};
@@ -28,7 +28,7 @@ async fn used(members: u64) -> tempfile::TempDir {
         .apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: a}}")
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     directory
 }
 
@@ -70,9 +70,9 @@ async fn a_missing_file_is_reported_and_restoring_it_loses_nothing() {
         .await
         .unwrap_err();
     let maps = "/api/v1/namespaces/default/configmaps/a";
-    let request = Request::new(Method::Get, maps, UserInfo::default());
+    let request = Request::new(Method::Get, maps, UserInfo::admin("admin"));
     assert_eq!(cluster.request(request).await.status, 200);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -110,7 +110,8 @@ async fn a_flipped_bit_in_a_key_or_certificate_is_noticed() {
         .await
         .unwrap()
         .shutdown()
-        .await;
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -259,10 +260,10 @@ async fn a_truncated_log_of_one_of_three_members_is_refused_and_the_advice_keeps
     let request = Request::new(
         Method::Get,
         "/api/v1/namespaces/default/configmaps/a",
-        UserInfo::default(),
+        UserInfo::admin("admin"),
     );
     assert_eq!(cluster.request(request).await.status, 200);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -279,7 +280,8 @@ async fn unreadable_logs_of_containers_do_not_stop_a_start() {
         .await
         .unwrap()
         .shutdown()
-        .await;
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -312,7 +314,8 @@ async fn files_of_another_cluster_or_member_are_rejected() {
         .await
         .unwrap()
         .shutdown()
-        .await;
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -384,7 +387,7 @@ async fn an_unparsable_object_does_not_prevent_the_start() {
     let deep = Request::new(
         Method::Get,
         "/api/v1/namespaces/default/configmaps/deep",
-        UserInfo::default(),
+        UserInfo::admin("admin"),
     );
     // Both a start and a recovery apply the entry.
     for _ in 0..2 {
@@ -398,7 +401,7 @@ async fn an_unparsable_object_does_not_prevent_the_start() {
             404,
             "the store refuses the write"
         );
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
         coracle::recover(directory.path(), None).unwrap();
     }
 }
@@ -421,7 +424,7 @@ async fn a_node_with_a_damaged_checkpoint_learns_its_pods_from_the_api_server() 
         tokio::time::timeout(std::time::Duration::from_mins(1), starts.recv())
             .await
             .unwrap();
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
         fs::write(directory.path().join("nodes/own/checkpoint"), "damaged").unwrap();
     }
 }
@@ -434,7 +437,7 @@ async fn a_malformed_token_does_not_tell_a_member_to_delete_its_data() {
             .data_dir(directory.path())
             .listen(([127, 0, 0, 1], 0).into())
     };
-    machine().start().await.unwrap().shutdown().await;
+    machine().start().await.unwrap().shutdown().await.unwrap();
     let error = machine()
         .join("127.0.0.1:9", "cut")
         .start()
@@ -477,10 +480,10 @@ async fn a_directory_of_another_cluster_cannot_join_and_keeps_its_objects() {
         let request = Request::new(
             Method::Get,
             "/api/v1/namespaces/default/configmaps/a",
-            UserInfo::default(),
+            UserInfo::admin("admin"),
         );
         assert_eq!(cluster.request(request).await.status, 200);
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
-    other.shutdown().await;
+    other.shutdown().await.unwrap();
 }

@@ -64,7 +64,7 @@ async fn a_watcher_survives_the_failure_of_each_member() {
         create_and_see(&cluster, &mut seen, &format!("round-{round}")).await;
         cluster.member(id).start().await.unwrap();
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,7 +85,7 @@ async fn a_dead_member_refuses_its_own_client_and_serves_it_again_after_a_restar
     create_and_see(&cluster, &mut seen, "after").await;
 
     let client = cluster.client();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let refusal = client.apiserver_version().await.unwrap_err().to_string();
     assert!(
         refusal.contains("connection refused: no member is running"),
@@ -128,7 +128,7 @@ async fn a_client_that_waits_between_its_requests_may_send_any_number() {
         client.apiserver_version().await.unwrap();
         sleep(Duration::from_millis(1)).await;
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,5 +152,5 @@ async fn a_wait_outlives_the_member_that_it_began_on() {
         change
     );
     waited.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -24,5 +24,5 @@ async fn a_silent_connection_is_closed() {
         Ok(read) => assert_eq!(read, 0),
         Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset),
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

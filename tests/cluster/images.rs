@@ -98,7 +98,7 @@ async fn imports_and_removals_survive_a_restart() {
     cluster.remove_image("removed").await.unwrap();
     // The plugin may be about to be deployed.
     assert_eq!(names(cluster.prune_images().await.unwrap()), ["unused"]);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let cluster = start().await.unwrap();
     let images = cluster.images().await.unwrap();
@@ -106,7 +106,7 @@ async fn imports_and_removals_survive_a_restart() {
     assert_eq!(names(images), ["kept", PLUGIN]);
     let error = cluster.remove_image("removed").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn every_member_of_a_process_gets_an_image_and_loses_it_with_its_removal()
 
     cluster.remove_image("web").await.unwrap();
     assert!(listed(&cluster).await.is_empty());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn an_image_that_is_added_again_right_after_its_removal_stays() {
     let cluster = Cluster::builder().start().await.unwrap();
     cluster.import_image("web", EMPTY).await.unwrap();
     cluster.remove_image("web").await.unwrap();
-    cluster.add_image("web", EMPTY.as_bytes()).unwrap();
+    cluster.import_image("web", EMPTY).await.unwrap();
 
     eventually("the image is listed again", LIMIT, async || {
         let images = cluster.images().await.unwrap();
@@ -137,7 +137,7 @@ async fn an_image_that_is_added_again_right_after_its_removal_stays() {
         (!image.nodes.is_empty()).then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -160,5 +160,5 @@ async fn the_removal_of_a_listed_image_reports_a_disk_error() {
         assert_eq!(error.kind(), ErrorKind::NotFound);
     }
     assert!(listed(&cluster).await.is_empty());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -26,7 +26,7 @@ async fn three() -> Cluster {
 
 async fn request_json(cluster: &Cluster, method: Method, path: &str) -> Value {
     cluster
-        .request(Request::new(method, path, UserInfo::default()))
+        .request(Request::new(method, path, UserInfo::admin("admin")))
         .await
         .value()
 }
@@ -130,7 +130,7 @@ async fn a_write_is_read_on_every_member_and_concurrent_increments_all_count() {
         caller.call("sum", &nodes[0], "stock increment n 0").await,
         "increment n 0 Ok(150)\n"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -195,7 +195,7 @@ async fn accounts_have_their_own_buckets_which_are_deleted_with_the_namespace() 
         till.call("anew", &nodes[0], "stock keys").await,
         "keys Ok([])\n"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -240,7 +240,7 @@ async fn acknowledged_writes_survive_the_loss_of_the_leader() {
         caller.call("after", &at(others[1]), "stock get a").await,
         "get a Ok(Some(\"kept\"))\n"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -268,5 +268,5 @@ async fn a_guest_under_virtual_time_has_the_store_too() {
         output_of,
         "increment n 2 Ok(2)\nincrement n 3 Ok(5)\nget n Ok(Some(\"5\"))\n"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

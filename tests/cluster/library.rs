@@ -284,7 +284,7 @@ async fn a_wasm_pod_runs_prints_and_is_deleted() {
         pods.get_opt("hello").await.unwrap().is_none().then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -366,7 +366,7 @@ async fn a_deployment_is_scaled_and_deleted_with_its_pods() {
 #[tokio::test]
 async fn a_client_outlives_its_cluster_without_hanging() {
     let (cluster, maps) = without_nodes().await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let (code, reason) = code(
         maps.create(&PostParams::default(), &config_map("late", "1"))
             .await,

@@ -106,5 +106,5 @@ async fn a_guest_lists_pods_with_its_token_and_its_log_explains_each_refusal() {
         log.contains(r#"secrets "absent": not found"#) && log.contains("ConfigurationError"),
         "{log}"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -1,9 +1,9 @@
 //! Claims of the class `replicated`, written by a real guest, with default settings.
 
-use coracle::api::json::items;
-use coracle::api::typed::PersistentVolume;
 use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition};
+use coracle_api::json::items;
+use coracle_api::typed::PersistentVolume;
 use coracle_test_targets::needs_wasm_targets;
 use coracle_volume::placement::NodeState;
 use coracle_volume::{ReplicatedVolume, placement_annotations};
@@ -58,7 +58,7 @@ async fn a_writer_that_was_cut_off_returns_to_the_writes_of_its_successor() {
     }
     drain_to(&cluster, old).await;
     until_served(&cluster, "first second", TIMEOUT).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -77,7 +77,7 @@ async fn two_replicas_and_their_rolling_update_share_one_node() {
     let node = &pods[0]["spec"]["nodeName"];
     assert!(pods.iter().all(|pod| pod["spec"]["nodeName"] == *node));
     until_served(&cluster, "first", TIMEOUT).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -91,7 +91,7 @@ async fn a_single_member_keeps_the_files_through_a_crash() {
     cluster.member(1).start().await.unwrap();
     until_served(&cluster, "first", TIMEOUT).await;
     add(&cluster, "second").await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -119,7 +119,7 @@ async fn the_size_is_enforced_and_grows_and_a_new_claim_of_the_same_name_is_empt
         cluster.apply(object).await.unwrap();
     }
     until_served(&cluster, "", TIMEOUT).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +135,7 @@ async fn a_claim_among_fake_nodes_says_that_it_cannot_be_replicated() {
             .then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -146,7 +146,7 @@ async fn a_claim_is_revived_on_the_node_that_a_recovery_has_renamed() {
     let data = directory.path().join("data");
     let cluster = with_notes(members(3).data_dir(&data), "Deployment").await;
     let writer = until_runs_on(&cluster, |_| true).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let recovered = coracle::recover(&data, Some(writer)).unwrap();
     assert_eq!(recovered.without_majority, ["default/data"]);
 
@@ -166,7 +166,7 @@ async fn a_claim_is_revived_on_the_node_that_a_recovery_has_renamed() {
             "annotations": placement_annotations(&revived),
         });
         let path = format!("/api/v1/persistentvolumes/{}", volume.handle);
-        let request = Request::new(Method::Patch, path, UserInfo::default())
+        let request = Request::new(Method::Patch, path, UserInfo::admin("admin"))
             .json(json!({"metadata": metadata}))
             .content_type("application/merge-patch+json");
         cluster.request(request).await.is_success().then_some(())
@@ -174,5 +174,5 @@ async fn a_claim_is_revived_on_the_node_that_a_recovery_has_renamed() {
     .await;
     until_served(&cluster, "first", TIMEOUT).await;
     add(&cluster, "second").await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

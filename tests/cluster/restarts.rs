@@ -73,7 +73,7 @@ async fn start_in(builder: ClusterBuilder, directory: &Path) -> Cluster {
 }
 
 async fn read(cluster: &Cluster, path: &str) -> Value {
-    let request = Request::new(Method::Get, path, UserInfo::default());
+    let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
     cluster.request(request).await.value()
 }
 
@@ -83,7 +83,7 @@ async fn items(cluster: &Cluster, request: Request) -> Vec<Value> {
 }
 
 async fn list(cluster: &Cluster, path: &str) -> Vec<Value> {
-    let request = Request::new(Method::Get, path, UserInfo::default());
+    let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
     items(cluster, request).await
 }
 
@@ -123,7 +123,7 @@ async fn check_waits_after_a_restart(members: u64) {
     let directory = tempfile::tempdir().unwrap();
     let cluster = start_in(host().members(members), directory.path()).await;
     deploy(&cluster).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let (gate, is_open) = watch::channel(false);
     let cluster = start_in(gated_host(is_open).members(members), directory.path()).await;
@@ -140,7 +140,7 @@ async fn check_waits_after_a_restart(members: u64) {
     gate.send_replace(true);
     until_all_waits_end(&cluster).await;
     cluster.connect("web", 80).await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -173,7 +173,7 @@ async fn a_wait_and_an_apply_say_that_a_status_is_from_before_the_restart_of_a_m
 
     cluster.delete(&policy).await.unwrap();
     until_all_waits_end(&cluster).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// A policy that rejects all writes to a resource.
@@ -218,7 +218,7 @@ async fn a_host_that_stops_before_its_container_is_back_causes_no_backoff() {
     cluster.delete(settings).await.unwrap();
 
     for restarts in 1..=3 {
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
         cluster = start_in(host(), directory.path()).await;
         eventually(
             "the node tries to create the container",
@@ -227,7 +227,7 @@ async fn a_host_that_stops_before_its_container_is_back_causes_no_backoff() {
                 let status = read(&cluster, &format!("{PODS}/alone")).await["status"].to_string();
                 assert!(!status.contains("CrashLoopBackOff"), "{status}");
                 let path = "/api/v1/namespaces/default/events";
-                let failures = Request::new(Method::Get, path, UserInfo::default())
+                let failures = Request::new(Method::Get, path, UserInfo::admin("admin"))
                     .query("fieldSelector", "reason=Failed");
                 (items(&cluster, failures).await.len() >= restarts).then_some(())
             },
@@ -239,7 +239,7 @@ async fn a_host_that_stops_before_its_container_is_back_causes_no_backoff() {
         .wait_for("pod/alone", "Ready", TIMEOUT)
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -248,7 +248,7 @@ async fn a_start_returns_once_its_real_and_fake_nodes_accept_pods() {
         let builder = virtual_host().members(members).fake_nodes(2);
         let cluster = builder.start().await.unwrap();
         assert_nodes_accept_pods(&cluster, cluster.members().len() + 2).await;
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
 }
 
@@ -269,8 +269,8 @@ async fn a_join_returns_once_the_new_node_accepts_pods() {
         .await
         .unwrap();
     assert_nodes_accept_pods(&joiner, 2).await;
-    joiner.shutdown().await;
-    founder.shutdown().await;
+    joiner.shutdown().await.unwrap();
+    founder.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,7 +282,7 @@ async fn a_member_that_was_unreachable_returns_once_its_node_accepts_pods() {
     cluster.wait_for(node, is_tainted, TIMEOUT).await.unwrap();
     cluster.member(3).start().await.unwrap();
     assert_nodes_accept_pods(&cluster, 3).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,7 +303,7 @@ async fn deploying_updating_and_removing_a_server_waits_for_no_long_timer() {
     .await;
     let elapsed = began.elapsed();
     assert!(elapsed < Duration::from_millis(400), "{elapsed:?}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -326,5 +326,5 @@ async fn a_rollout_is_over_only_when_its_service_lists_the_new_pods() {
         waited.await.unwrap();
         cluster.connect("web", 80).await.unwrap();
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -19,7 +19,7 @@ async fn fill(cluster: &Cluster) {
     for number in 0..COUNT {
         let map = json!({"metadata": {"name": number.to_string()}, "data": {"value": "x".repeat(VALUE_BYTES)}});
         let answer = cluster
-            .request(Request::new(Method::Post, MAPS, UserInfo::default()).json(map))
+            .request(Request::new(Method::Post, MAPS, UserInfo::admin("admin")).json(map))
             .await;
         assert_eq!(answer.failure(), None);
     }
@@ -28,7 +28,11 @@ async fn fill(cluster: &Cluster) {
 async fn until_it_has_all(cluster: &Cluster, member: u64) {
     for number in 0..COUNT {
         let answer = eventually("the member answers", TIMEOUT, async || {
-            let read = Request::new(Method::Get, format!("{MAPS}/{number}"), UserInfo::default());
+            let read = Request::new(
+                Method::Get,
+                format!("{MAPS}/{number}"),
+                UserInfo::admin("admin"),
+            );
             Some(cluster.member(member).request(read).await.unwrap())
                 .filter(|answer| answer.status < 500)
         });
@@ -91,7 +95,7 @@ async fn a_new_machine_gets_a_snapshot_although_the_leaders_file_is_damaged_and_
     ] {
         let second = builder.start().await.unwrap();
         until_it_has_all(&second, 2).await;
-        second.shutdown().await;
+        second.shutdown().await.unwrap();
     }
-    first.shutdown().await;
+    first.shutdown().await.unwrap();
 }

@@ -23,7 +23,7 @@ pub(crate) fn builder() -> ClusterBuilder {
 }
 
 async fn get(cluster: &Cluster, path: &str) -> Value {
-    let request = Request::new(Method::Get, path, UserInfo::default());
+    let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
     cluster.request(request).await.value()
 }
 
@@ -87,7 +87,7 @@ async fn a_workload_gets_its_own_database_on_demand_which_outlives_its_pods() {
     assert_eq!(sql(&cluster, "todo/a:b", "").await, "Error::NoSuchDatabase");
 
     let pods = "/api/v1/namespaces/default/pods";
-    let deletion = Request::new(Method::Delete, pods, UserInfo::default());
+    let deletion = Request::new(Method::Delete, pods, UserInfo::admin("admin"));
     let deletion = deletion.query("gracePeriodSeconds", "0");
     assert!(cluster.request(deletion).await.is_success());
     eventually("the new pod has the row", TIMEOUT, async || {
@@ -95,7 +95,7 @@ async fn a_workload_gets_its_own_database_on_demand_which_outlives_its_pods() {
         response.filter(|text| text == "35")
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -111,7 +111,7 @@ async fn a_deleted_database_serves_until_the_last_pod_that_may_open_it_is_gone()
         assert_eq!(sql(&cluster, database, create).await, "");
     }
 
-    let delete = |path: &str| Request::new(Method::Delete, path, UserInfo::default());
+    let delete = |path: &str| Request::new(Method::Delete, path, UserInfo::admin("admin"));
     assert!(cluster.request(delete(CLAIMS)).await.is_success());
     eventually("Events say why both claims stay", TIMEOUT, async || {
         for database in databases {
@@ -138,7 +138,7 @@ async fn a_deleted_database_serves_until_the_last_pod_that_may_open_it_is_gone()
         (get(&cluster, CLAIMS).await["items"] == json!([])).then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -165,7 +165,7 @@ async fn a_quota_and_a_denied_capability_withhold_a_database() {
         "Error::AccessDenied"
     );
     assert_eq!(get(&cluster, CLAIMS).await["items"], json!([]));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -183,7 +183,7 @@ async fn a_statement_that_exceeds_the_nodes_memory_fails_and_its_pod_goes_on() {
         "{response}"
     );
     assert_eq!(sql(&cluster, "todo", "SELECT 1").await, "1");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -205,14 +205,14 @@ async fn a_statement_ends_with_its_pod() {
         })
         .await;
         let pods = "/api/v1/namespaces/default/pods";
-        let deletion = Request::new(Method::Delete, pods, UserInfo::default())
+        let deletion = Request::new(Method::Delete, pods, UserInfo::admin("admin"))
             .query("labelSelector", "app=slow")
             .query("gracePeriodSeconds", "0");
         assert!(cluster.request(deletion).await.is_success());
     };
     tokio::join!(try_sql(&cluster, "slow", slow), delete_slow_pod);
     assert_eq!(sql(&cluster, "other", "DELETE FROM t").await, "");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -232,7 +232,7 @@ async fn every_function_of_version_3_works() {
     let library = cluster.component("pod/library").unwrap();
     let report = library.call_wave("report()").await.unwrap();
     assert_eq!(report.as_deref(), Some("\"a [2, 2, 1, 3, 5, 6, 7]\""));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -260,7 +260,7 @@ async fn an_abandoned_transaction_is_rolled_back_and_its_remainder_does_not_run(
         response.lines().collect::<Vec<_>>(),
         [error, error, error, "0", "0"]
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -306,7 +306,7 @@ async fn pods_on_three_members_share_one_database_which_survives_its_writer() {
             .ok()
     });
     assert_eq!(count.await, 30);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -327,5 +327,5 @@ async fn a_connection_sees_nothing_of_the_previous_one() {
         assert_eq!(sql(&cluster, "todo", probe).await, "0\n1", "{previous}");
     }
     assert_eq!(sql(&cluster, "todo", "SELECT a FROM t").await, "1");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -76,7 +76,7 @@ async fn counted() {
             .await
             .unwrap();
         assert!(threads().iter().any(|name| name == "coracle-control"));
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
     until_gone(&before).await;
     for is_shut_down in [true, false] {
@@ -96,7 +96,7 @@ async fn counted() {
             .await
             .unwrap();
         if is_shut_down {
-            cluster.shutdown().await;
+            cluster.shutdown().await.unwrap();
         } else {
             drop(cluster);
         }

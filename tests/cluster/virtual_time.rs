@@ -42,7 +42,7 @@ async fn common_objects(builder: ClusterBuilder) -> Vec<Value> {
             assert!(!object["metadata"][field].take().is_null(), "{field}");
         }
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     objects
 }
 
@@ -62,7 +62,7 @@ async fn fifty_concurrent_patches_without_a_version_all_take_effect() {
         .unwrap();
     let path = "/api/v1/namespaces/default/configmaps/shared";
     let patches = (0..50).map(|writer| {
-        let patch = Request::new(Method::Patch, path, UserInfo::default())
+        let patch = Request::new(Method::Patch, path, UserInfo::admin("admin"))
             .content_type("application/merge-patch+json");
         cluster.request(patch.json(json!({"data": {writer.to_string(): "here"}})))
     });
@@ -102,7 +102,7 @@ async fn a_deployment_on_fake_nodes_becomes_available() {
     );
     let passed = cluster.now().duration_since(started).unwrap();
     assert!(passed < Duration::from_secs(10), "{passed:?}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert!(real.elapsed() < REAL_TIME_MAX);
 }
 
@@ -137,7 +137,7 @@ async fn more_fake_nodes_than_the_pod_range_holds_give_each_pod_its_own_address(
         read(&cluster, "/api/v1/nodes/fake-5").await["spec"]["podCIDR"],
         "240.0.0.0/24"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -274,9 +274,13 @@ async fn a_fake_node_is_silent_while_it_lacks_its_annotation() {
         .await
         .unwrap();
     for (mark, condition) in [(Value::Null, "Ready=Unknown"), (json!("fake"), "Ready")] {
-        let request = Request::new(Method::Patch, "/api/v1/nodes/fake-0", UserInfo::default())
-            .content_type("application/merge-patch+json")
-            .json(json!({"metadata": {"annotations": {"kwok.x-k8s.io/node": mark}}}));
+        let request = Request::new(
+            Method::Patch,
+            "/api/v1/nodes/fake-0",
+            UserInfo::admin("admin"),
+        )
+        .content_type("application/merge-patch+json")
+        .json(json!({"metadata": {"annotations": {"kwok.x-k8s.io/node": mark}}}));
         assert!(cluster.request(request).await.is_success());
         cluster
             .wait_for("node/fake-0", condition, Duration::from_mins(2))
@@ -293,15 +297,19 @@ async fn a_fake_node_follows_its_object() {
         "metadata": {"name": "n", "annotations": {"kwok.x-k8s.io/node": "fake"}, "labels": {"kubernetes.io/os": "windows"}},
         "status": {"capacity": {"cpu": "12"}, "allocatable": {"cpu": "11"}, "nodeInfo": {"architecture": "arm64"}},
     });
-    let create = Request::new(Method::Post, "/api/v1/nodes", UserInfo::default()).json(node);
+    let create = Request::new(Method::Post, "/api/v1/nodes", UserInfo::admin("admin")).json(node);
     assert!(cluster.request(create).await.is_success());
     let minute = Duration::from_mins(1);
     cluster.wait_for("node/n", "Ready", minute).await.unwrap();
 
     let more = json!({"memory": "2Ti", "example.com/gpu": "3"});
-    let patch = Request::new(Method::Patch, "/api/v1/nodes/n/status", UserInfo::default())
-        .content_type("application/merge-patch+json")
-        .json(json!({"status": {"capacity": more, "allocatable": more}}));
+    let patch = Request::new(
+        Method::Patch,
+        "/api/v1/nodes/n/status",
+        UserInfo::admin("admin"),
+    )
+    .content_type("application/merge-patch+json")
+    .json(json!({"status": {"capacity": more, "allocatable": more}}));
     let node = cluster.request(patch).await.value();
     assert_eq!(node["status"]["capacity"]["cpu"], "12");
     assert_eq!(node["status"]["allocatable"]["cpu"], "11");
@@ -359,7 +367,7 @@ async fn two_clusters_share_a_process_and_its_clock() {
         .await
         .unwrap();
     assert!(pods(&other).await.is_empty());
-    one.shutdown().await;
+    one.shutdown().await.unwrap();
     other.apply(&deployment("web", 2)).await.unwrap();
     other
         .wait_for("deployment/web", "Available", Duration::from_mins(1))
@@ -384,7 +392,7 @@ async fn the_same_seed_generates_the_same_names() {
                 .map(|pod| pod["metadata"]["name"].clone())
                 .collect::<Vec<_>>(),
         );
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
     assert_eq!(names[0], names[1]);
 }

@@ -11,8 +11,8 @@ mod workloads;
 
 use std::time::Duration;
 
-use coracle::why::{Explanation, Verdict};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, Script};
+use coracle_why::{Explanation, Verdict};
 use serde::de::DeserializeOwned;
 
 /// Prints an error and exits with 1.

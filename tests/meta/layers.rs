@@ -66,7 +66,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "coracle-cli",
         &[
-            "base", "coracle", "disk", "os", "outbound", "routes", "spin", "search", "volume",
+            "api", "base", "coracle", "disk", "os", "outbound", "routes", "spin", "search",
+            "volume", "why",
         ],
     ),
     (

@@ -55,7 +55,7 @@ async fn bytes_per_plugin() -> Result<u64> {
     tokio::time::sleep(IDLE_TIME).await;
     let after = process_memory(std::process::id())?;
 
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(after.saturating_sub(before) / plugins.len() as u64)
 }
 

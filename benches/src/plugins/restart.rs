@@ -33,13 +33,13 @@ async fn restart(report: &mut Report, plugins: u32) -> Result<()> {
     let deployments = stream::iter(0..plugins).map(|number| deploy_and_call(&cluster, number));
     let deployments = deployments.buffer_unordered(AT_ONCE).map_ok(drop);
     deployments.try_collect::<()>().await?;
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
 
     let started = cost_of(start()).await?;
     let cluster = started.value;
     let called = cost_of(call(&cluster, plugins / 2)).await?;
     let ready = cost_of(until_ready(&cluster, plugins)).await?;
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
 
     let until_answer = started.seconds + called.seconds;
     let what = format!("from a restart to the first answer, plugins: {plugins}");

@@ -57,7 +57,7 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
         Request::new(
             Method::Delete,
             format!("{PODS}/pod-{pods:05}"),
-            UserInfo::default(),
+            UserInfo::admin("admin"),
         ),
     )
     .await?;

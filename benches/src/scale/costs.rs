@@ -65,7 +65,7 @@ pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()>
         "KB",
         Target::AtMost(90.0),
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context as _, anyhow, ensure};
-use coracle::api::Uid;
+use coracle_api::Uid;
 use coracle_runtime::{
     Connecting, ContainerId, ContainerSpec, Destination, LogStream, OpenError, Resolving,
     Runtime as _, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, TestHost,

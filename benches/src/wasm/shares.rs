@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use coracle::api::Quantity;
+use coracle_api::Quantity;
 use serde_json::{Value, json};
 
 use super::Guests;

@@ -36,7 +36,7 @@ pub(super) async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let what =
         format!("{RUNS} pods created, run to completion and Succeeded through the API, fsync");
     report.figure(&what, rate, "/s", Target::AtLeast(200.0));
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

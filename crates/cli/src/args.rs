@@ -586,7 +586,7 @@ pub(crate) struct Pressure {
 /// Parses a quantity such as `512Mi` into bytes.
 fn bytes(text: &str) -> Result<u64, ParseError> {
     let bytes = text
-        .parse::<coracle::api::Quantity>()
+        .parse::<coracle_api::Quantity>()
         .ok()
         .and_then(|size| u64::try_from(size.units()).ok());
     bytes.ok_or(ParseError::Size)
@@ -612,7 +612,7 @@ fn quota(text: &str) -> Result<u64, ParseError> {
         return Ok(0);
     }
     let bytes = text
-        .parse::<coracle::api::Quantity>()
+        .parse::<coracle_api::Quantity>()
         .ok()
         .and_then(|size| u64::try_from(size.units()).ok());
     // Zero is reserved for `auto`.

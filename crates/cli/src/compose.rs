@@ -21,8 +21,8 @@ pub(crate) mod project;
 mod tests;
 mod workload;
 
-use coracle::api::json::{items, text};
-use coracle::api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL};
+use coracle_api::json::{items, text};
+use coracle_api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL};
 use serde_json::Value;
 
 /// The label that names an object's project.

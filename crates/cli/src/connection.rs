@@ -14,8 +14,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use coracle::Cluster;
-use coracle::api::LabelSelector;
 use coracle::cli::{Clock, Expiry, InProcessClient};
+use coracle_api::LabelSelector;
 use coracle_outbound::{Alpn, CaCertificates, TlsClient, Trust};
 use coracle_routes::table::Explain;
 use coracle_routes::types::ExplainParameters;
@@ -356,7 +356,7 @@ impl Connection {
         kind: &str,
         namespace: &str,
         name: &str,
-    ) -> Result<coracle::why::Explanation> {
+    ) -> Result<coracle_why::Explanation> {
         let object = ExplainParameters {
             kind: kind.to_owned(),
             namespace: namespace.to_owned(),
@@ -650,5 +650,5 @@ pub(crate) fn parse_json(code: u16, body: &[u8]) -> Result<Value> {
 
 /// Percent-encodes a name in a path, or a query value.
 pub(crate) fn encode(text: &str) -> String {
-    coracle::api::codec::percent::encode(text, "-._~/:")
+    coracle_api::codec::percent::encode(text, "-._~/:")
 }

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle::api::json::{entries, items};
-use coracle::api::well_known::NAMESPACE_IMAGE_HOST;
+use coracle_api::json::{entries, items};
+use coracle_api::well_known::NAMESPACE_IMAGE_HOST;
 use serde_json::{Value, json};
 use tokio::process::Command;
 

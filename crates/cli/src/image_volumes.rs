@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
-use coracle::api::json::{items, push, set};
-use coracle::api::workload::pod::escape_references;
+use coracle_api::json::{items, push, set};
+use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 use crate::docker;

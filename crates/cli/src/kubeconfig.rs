@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use coracle::api::codec::yaml;
+use coracle_api::codec::yaml;
 use coracle_disk::NewFile;
 use coracle_os::process::is_running;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use coracle::Applied;
-use coracle::api::{Registry, Resource};
+use coracle_api::{Registry, Resource};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
@@ -116,7 +116,7 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
     let title = format!("{}/{name}", object.kind.to_lowercase());
     let ready = coracle::cli::is_ready(&resource.group_resource, &now);
     if object.kind == "Pod" {
-        let serves = coracle::api::typed::Pod(&now).is_ready();
+        let serves = coracle_api::typed::Pod(&now).is_ready();
         let text = if serves {
             "ready".to_owned()
         } else {

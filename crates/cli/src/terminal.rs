@@ -67,7 +67,7 @@ pub(crate) fn print_documents(output: Output, documents: &[serde_json::Value]) {
             .join("\n"),
         Output::Yaml => documents
             .iter()
-            .map(coracle::api::codec::yaml::to_string)
+            .map(coracle_api::codec::yaml::to_string)
             .collect::<Vec<_>>()
             .join("---\n"),
     };

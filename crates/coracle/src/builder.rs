@@ -361,7 +361,7 @@ impl ClusterBuilder {
     ///   name: notes
     /// ";
     /// cluster.apply(config_map).await?;
-    /// cluster.shutdown().await;
+    /// cluster.shutdown().await?;
     ///
     /// let restarted = Cluster::builder()
     ///     .nodes(0)
@@ -371,7 +371,7 @@ impl ClusterBuilder {
     /// restarted
     ///     .wait_for("configmap/notes", coracle::Condition::Exists, Duration::ZERO)
     ///     .await?;
-    /// # restarted.shutdown().await;
+    /// # restarted.shutdown().await?;
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -470,7 +470,7 @@ impl ClusterBuilder {
     /// ";
     ///     let applied = cluster.apply(config_map).await?;
     ///     uids.push(applied[0].object["metadata"]["uid"].clone());
-    ///     cluster.shutdown().await;
+    ///     cluster.shutdown().await?;
     /// }
     /// assert_eq!(uids[0], uids[1]);
     /// # Ok(()) }
@@ -747,7 +747,7 @@ impl ClusterBuilder {
     }
 
     /// Provides a host interface that components on this process's nodes can import. See
-    /// [`coracle_node_driver::component`] for an example.
+    /// [`crate::component`] for an example.
     ///
     /// The nodes publish their interfaces as labels. A pod may only import one if its
     /// ServiceAccount has the `use` verb on it: `{apiGroups: [coracle.dev], resources:
@@ -811,7 +811,7 @@ impl ClusterBuilder {
     /// assert_eq!(error.kind(), coracle::ErrorKind::Invalid);
     ///
     /// let cluster = Cluster::builder().members(3).nodes(0).start().await?;
-    /// cluster.shutdown().await;
+    /// cluster.shutdown().await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -828,8 +828,8 @@ impl ClusterBuilder {
         for manifest in manifests {
             if let Err(error) = cluster.apply(&manifest).await {
                 // Dropping the cluster would not wait for it to stop, and the caller may retry
-                // right away.
-                cluster.shutdown().await;
+                // right away. The first error is the one to report.
+                let _ = cluster.shutdown().await;
                 return Err(error);
             }
         }

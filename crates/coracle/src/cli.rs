@@ -78,7 +78,8 @@ pub fn is_worker(cluster: &Cluster) -> bool {
     cluster.server().replica.is_worker
 }
 
-/// Like [`Cluster::shutdown`], but returns a message for everything that could not be saved.
+/// Like [`Cluster::shutdown`], but returns a message for everything that could not be saved. If
+/// a client has stopped the cluster, that client gets the messages instead.
 pub async fn shut_down(cluster: Cluster) -> Vec<String> {
     let unsaved = cluster.members.shutdown().await;
     unsaved.iter().map(ToString::to_string).collect()

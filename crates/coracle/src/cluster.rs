@@ -26,6 +26,7 @@ use coracle_member::member_set::MemberSet;
 use coracle_member_handle::supervisor::MemberCommand;
 use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
+use tokio::sync::OnceCell;
 
 pub use self::images::ImageSummary;
 pub use self::logs::{LogLine, LogLines, Logs};
@@ -35,10 +36,10 @@ use crate::{ClusterBuilder, ClusterResult, Error, ErrorKind};
 /// How long a leadership transfer may take.
 const LEAD_WAIT: Duration = Duration::from_secs(10);
 
-/// A running cluster.
+/// A handle to a running cluster. It is cheap to clone, and can be shared between threads.
 ///
-/// Dropping it stops the cluster without waiting. Use [`Self::shutdown`] to wait until everything
-/// is written.
+/// Dropping the last handle stops the cluster without waiting. Use [`Self::shutdown`] to wait until
+/// everything is written.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -65,12 +66,14 @@ const LEAD_WAIT: Duration = Duration::from_secs(10);
 /// cluster
 ///     .wait_for("pod/web", coracle::Condition::Ready, Duration::from_mins(1))
 ///     .await?;
-/// cluster.shutdown().await;
+/// cluster.shutdown().await?;
 /// # Ok(()) }
 /// ```
+#[derive(Clone)]
 pub struct Cluster {
-    /// Shared only during a fault search, with the `Cluster` that the search lends to each step.
     pub(crate) members: Arc<MemberSet>,
+    /// Makes all calls of [`Self::shutdown`] wait for the first one.
+    shutdown: Arc<OnceCell<()>>,
     #[cfg(feature = "wasm")]
     pub(crate) plugin_locks: Arc<crate::plugin::locks::Locks>,
     /// The runtime that runs the cluster's tasks.
@@ -99,6 +102,7 @@ impl Cluster {
     pub(crate) fn new(members: Arc<MemberSet>) -> Self {
         Self {
             members,
+            shutdown: Arc::default(),
             #[cfg(feature = "wasm")]
             plugin_locks: Arc::default(),
             #[cfg(feature = "wasm")]
@@ -234,8 +238,10 @@ impl Cluster {
         system_time(self.members.process.clock.now().wall)
     }
 
-    /// Sends a request as the user `admin` and waits for the complete response. For streams such as
-    /// watches and logs, use a client instead.
+    /// Sends a request and waits for the complete response. For streams such as watches and logs,
+    /// use a client instead.
+    ///
+    /// The request needs no credentials, but has only the permissions of its user.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -245,7 +251,7 @@ impl Cluster {
     /// use coracle::api::{Method, Request, UserInfo};
     ///
     /// let path = "/api/v1/namespaces/default";
-    /// let request = Request::new(Method::Get, path, UserInfo::default());
+    /// let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
     /// let response = cluster.request(request).await;
     /// assert_eq!(response.value()["status"]["phase"], "Active");
     /// # Ok(()) }
@@ -254,60 +260,8 @@ impl Cluster {
         self.members.request(request).await
     }
 
-    /// Imports an image into the cluster's nodes. The bytes are a WebAssembly module or component,
-    /// in binary or text format.
-    ///
-    /// This blocks until the nodes of this process have the image. Other machines learn of it a
-    /// moment later; [`Self::import_image`] waits for that.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use std::time::Duration;
-    /// # use coracle::{Cluster, ClusterClock};
-    /// # #[cfg(feature = "wasm")] {
-    /// let cluster = Cluster::builder()
-    ///     .clock(ClusterClock::Virtual)
-    ///     .nodes(1)
-    ///     .start()
-    ///     .await?;
-    /// cluster.add_image("once", br#"(module (func (export "_start")))"#)?;
-    ///
-    /// let pod = "
-    /// apiVersion: v1
-    /// kind: Pod
-    /// metadata:
-    ///   name: once
-    /// spec:
-    ///   restartPolicy: Never
-    ///   containers:
-    ///     - name: c
-    ///       image: once
-    /// ";
-    /// cluster.apply(pod).await?;
-    /// cluster
-    ///     .wait_for("pod/once", coracle::Condition::Complete, Duration::from_mins(1))
-    ///     .await?;
-    /// # }
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Fails if the bytes are not WebAssembly, the name is invalid, or the cluster has no node that
-    /// runs WebAssembly.
-    pub fn add_image(&self, name: &str, bytes: &[u8]) -> ClusterResult<()> {
-        self.members
-            .process
-            .images
-            .import(name, bytes)
-            .map_err(|status| Error::api(&status))?;
-        self.members.process.nodes.images.imported(name);
-        Ok(())
-    }
-
     /// Returns a client for the functions exported by the components of `target`. See
-    /// [`coracle_node_driver::component`] for an example.
+    /// [`crate::component`] for an example.
     ///
     /// Write the target as `service/pricing`, or with a namespace as `shop/service/pricing`. It can
     /// be a Service, Pod, Deployment, StatefulSet, DaemonSet or ReplicaSet, and need not exist yet.
@@ -357,8 +311,8 @@ impl Cluster {
     ///     .join(address, token)
     ///     .start()
     ///     .await?;
-    /// # second.shutdown().await;
-    /// # first.shutdown().await;
+    /// # second.shutdown().await?;
+    /// # first.shutdown().await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -419,7 +373,7 @@ impl Cluster {
     ///     .start()
     ///     .await?;
     /// assert_eq!(copy.token(), cluster.token());
-    /// # copy.shutdown().await;
+    /// # copy.shutdown().await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -480,7 +434,7 @@ impl Cluster {
     ///     },
     ///     () = interrupted => {}
     /// }
-    /// cluster.shutdown().await;
+    /// cluster.shutdown().await?;
     /// # Ok(()) }
     /// ```
     pub async fn stopped(&self) {
@@ -514,6 +468,8 @@ impl Cluster {
     /// A node then removes its containers. If that takes more than 75 seconds, the shutdown logs a
     /// warning and continues.
     ///
+    /// This affects all clones of the handle. Each of them may call it, and gets the same result.
+    ///
     /// ```
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -525,14 +481,23 @@ impl Cluster {
     ///     .data_dir(directory)
     ///     .start()
     ///     .await?;
-    /// cluster.shutdown().await;
+    /// cluster.shutdown().await?;
     ///
     /// // The directory is no longer in use.
     /// coracle::rotate_keys(directory)?;
     /// # Ok(()) }
     /// ```
-    pub async fn shutdown(self) {
-        self.members.shutdown().await;
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`ErrorKind::Unsaved`] if the last changes of some pods may be lost, and with
+    /// [`ErrorKind::Stopped`] after a [failure](Self::failure). The cluster has stopped in any case.
+    pub async fn shutdown(&self) -> ClusterResult<()> {
+        let stop = || async {
+            self.members.shutdown().await;
+        };
+        Box::pin(self.shutdown.get_or_init(stop)).await;
+        self.members.shutdown_outcome()
     }
 }
 
@@ -621,7 +586,7 @@ impl ClusterMember<'_> {
         self.cluster.members.address_of(self.id)
     }
 
-    /// Sends a request to this member as the user `admin` and waits for the complete response.
+    /// Like [`Cluster::request`], but sends the request to this member.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -634,7 +599,7 @@ impl ClusterMember<'_> {
     ///     .members(3)
     ///     .start()
     ///     .await?;
-    /// let request = Request::new(Method::Get, "/api/v1/pods", UserInfo::default());
+    /// let request = Request::new(Method::Get, "/api/v1/pods", UserInfo::admin("admin"));
     /// let response = cluster.member(2).request(request).await?;
     /// assert_eq!(response.status, 200);
     /// # Ok(()) }
@@ -769,8 +734,12 @@ impl ClusterMember<'_> {
     /// # Errors
     ///
     /// Fails if the member is already running, its address is in use, its data is unusable, or it
-    /// finds no leader in time.
+    /// finds no leader in time. Also fails once the cluster has stopped.
     pub async fn start(&self) -> ClusterResult<()> {
-        self.cluster.members.restart(self.id).await
+        let members = &self.cluster.members;
+        if members.process.shutdown.is_cancelled() {
+            return Err(members.why_stopped());
+        }
+        members.restart(self.id).await
     }
 }

@@ -81,7 +81,7 @@
 //!     let price = rule.call_wave("price()").await?;
 //!     assert_eq!(price.as_deref(), Some("93"));
 //!
-//!     cluster.shutdown().await;
+//!     cluster.shutdown().await?;
 //!     Ok(())
 //! }
 //! ```

@@ -26,7 +26,7 @@
 //! cluster
 //!     .wait_for("node/coracle", coracle::Condition::Ready, Duration::from_mins(1))
 //!     .await?;
-//! cluster.shutdown().await;
+//! cluster.shutdown().await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -63,7 +63,7 @@
 //!
 //!     // The container restarts after 0, 10, 20, 40, 80 and 160 virtual seconds.
 //!     tokio::time::sleep(Duration::from_mins(6)).await;
-//!     cluster.shutdown().await;
+//!     cluster.shutdown().await?;
 //!     Ok(())
 //! }
 //! # #[cfg(not(feature = "wasm"))]
@@ -169,7 +169,7 @@ pub use coracle_runtime_function::HttpClient;
 ///
 /// // `Found` uses the key file that the member has written.
 /// coracle::inspect_backup(&file, &coracle::BackupKey::Found)?;
-/// # cluster.shutdown().await;
+/// # cluster.shutdown().await?;
 /// # Ok(()) }
 /// ```
 pub use coracle_disk::BackupKey;
@@ -267,13 +267,18 @@ pub use coracle_apiserver::WebhookScript;
 /// A [`WebhookScript::http`] returns this to simulate a call that gets no response.
 pub use coracle_apiserver::WebhookError;
 
-/// Request and object types, for programs that talk to the cluster without a client library.
-pub use coracle_api as api;
+/// Requests to the Kubernetes API, for programs without a client library. See
+/// [`Cluster::request`].
+pub mod api {
+    pub use coracle_api::{Method, Reason, Request, Response, Status, UserInfo};
+}
 
 /// The version of wasmtime that runs the pods. Pass `wasmtime_crate: coracle::wasmtime` to
 /// `bindgen!`.
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::wasmtime;
 
-/// The response types of `/coracle/v1/why` and `/coracle/v1/status`.
-pub use coracle_why as why;
+/// The health of a cluster's members. See [`Cluster::member_health`].
+pub mod health {
+    pub use coracle_why::{Member, Members, Role};
+}

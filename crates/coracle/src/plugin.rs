@@ -40,7 +40,7 @@
 //!     assert!(quote.usage.fuel > Some(0));
 //!
 //!     pricing.remove().await?;
-//!     cluster.shutdown().await;
+//!     cluster.shutdown().await?;
 //!     Ok(())
 //! }
 //! ```

@@ -121,6 +121,8 @@ pub enum ErrorKind {
     Stopped,
     /// The cluster has nothing of the given name, such as an image to remove.
     NotFound,
+    /// The cluster has stopped, but the last changes of some pods to their claims may be lost.
+    Unsaved,
 }
 
 impl Error {

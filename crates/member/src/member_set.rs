@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::typed::Pod;
-use coracle_api::{Request, Response, UserInfo};
+use coracle_api::{Request, Response};
 use coracle_engine::{MemberRecord, NodeSetInput, Wants};
 use coracle_raft::MemberId;
 use coracle_runtime::ContainerId;
@@ -284,12 +284,8 @@ impl MemberSet {
         *self.dns_address.lock()
     }
 
-    /// Sends a request to the best available member. A request without a user runs as the
-    /// administrator.
-    pub async fn request(&self, mut request: Request) -> Response {
-        if request.user == UserInfo::default() {
-            request.user = UserInfo::admin("admin");
-        }
+    /// Sends a request to the best available member.
+    pub async fn request(&self, request: Request) -> Response {
         self.spin.note(|| spin::name_of(&request));
         self.server().api.respond(request).await
     }
@@ -348,6 +344,23 @@ impl MemberSet {
         unsaved
     }
 
+    /// Returns whether the members have stopped with everything saved, whoever stopped them.
+    pub fn shutdown_outcome(&self) -> ClusterResult<()> {
+        if let Some(failure) = self.failure() {
+            return Err(Error::new(ErrorKind::Stopped, failure));
+        }
+        let servers = self.process.members().filter_map(|id| self.servers.of(id));
+        let problems: Vec<String> = servers
+            .flat_map(|server| server.api.unsaved.get().cloned().unwrap_or_default())
+            .map(|unsaved| unsaved.to_string())
+            .collect();
+        // The claims of a cluster in memory are meant to end with it.
+        if problems.is_empty() || self.process.directory.is_none() {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::Unsaved, problems.join("; ")))
+    }
+
     /// The server of a member. Fails with [`ErrorKind::Stopped`] if the member is not running.
     pub fn server_of(&self, id: MemberId) -> ClusterResult<Arc<HttpServer>> {
         let members = self.running.read();
@@ -369,10 +382,7 @@ impl MemberSet {
     }
 
     /// Like [`Self::request`], for one particular member.
-    pub async fn request_at(&self, id: MemberId, mut request: Request) -> ClusterResult<Response> {
-        if request.user == UserInfo::default() {
-            request.user = UserInfo::admin("admin");
-        }
+    pub async fn request_at(&self, id: MemberId, request: Request) -> ClusterResult<Response> {
         self.spin.note(|| spin::name_of(&request));
         Ok(self.server_of(id)?.api.respond(request).await)
     }

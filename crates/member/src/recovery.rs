@@ -32,7 +32,7 @@ use crate::restart;
 /// # let directory = temporary.path();
 /// let data = directory.join("data");
 /// let cluster = Cluster::builder().members(3).nodes(0).data_dir(&data).start().await?;
-/// cluster.shutdown().await;
+/// cluster.shutdown().await?;
 ///
 /// let recovered = coracle::recover(&data, Some(2))?;
 /// assert_eq!(recovered.member, 2);

@@ -1,4 +1,4 @@
-//! The images of the process's nodes, for `coracle image` and `Cluster::add_image`.
+//! The images of the process's nodes, for `coracle image` and `Cluster::import_image`.
 
 #[cfg(feature = "wasm")]
 mod stores;

@@ -32,7 +32,7 @@ const OLDER_FILES: usize = 10;
 /// let file = directory.join("audit.log");
 /// let cluster = Cluster::builder().nodes(0).audit(coracle::AuditOptions::new(&file)).start().await?;
 /// cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: notes}}").await?;
-/// cluster.shutdown().await;
+/// cluster.shutdown().await?;
 /// assert!(file.exists());
 /// # Ok(()) }
 /// ```

@@ -18,7 +18,7 @@ const BODY_BYTES_MIN: usize = 16 << 20;
 /// # use coracle::Cluster;
 /// let mut limits = coracle::Limits::default();
 /// limits.rate_per_client = 100;
-/// Cluster::builder().nodes(0).limits(limits).start().await?.shutdown().await;
+/// Cluster::builder().nodes(0).limits(limits).start().await?.shutdown().await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -37,7 +37,7 @@ fn exits(code: u32) -> Vec<u8> {
 
 async fn read(cluster: &Cluster, path: &str) -> Value {
     cluster
-        .request(Request::new(Method::Get, path, UserInfo::default()))
+        .request(Request::new(Method::Get, path, UserInfo::admin("admin")))
         .await
         .value()
 }
@@ -269,7 +269,7 @@ async fn a_deployment_scales_and_its_pods_are_deleted(cluster: &Cluster) {
 
 async fn resize(cluster: &Cluster, name: &str, spec: &Value) {
     let path = format!("/api/v1/namespaces/default/pods/{name}/resize");
-    let request = Request::new(Method::Patch, path, UserInfo::default());
+    let request = Request::new(Method::Patch, path, UserInfo::admin("admin"));
     let request = request
         .content_type("application/strategic-merge-patch+json")
         .json(json!({"spec": spec}));
@@ -370,7 +370,7 @@ fn run(builder: ClusterBuilder) {
     runtime.block_on(async {
         let cluster = builder.start().await.unwrap();
         suite(&cluster).await;
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     });
 }
 

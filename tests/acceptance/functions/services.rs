@@ -65,7 +65,7 @@ async fn a_router_is_a_service_on_every_member_and_the_client_survives_a_failove
         (nodes().await.len() == 3).then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert_eq!(
         client.get("http://web").await.unwrap_err().kind(),
         ErrorKind::ConnectionRefused
@@ -108,7 +108,7 @@ async fn a_rolling_update_under_load_fails_no_request() {
             .len(),
         2
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +135,7 @@ async fn a_client_that_connected_before_the_signal_gets_its_answer() {
         answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("coracle"),
         "{answer}"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,7 +165,7 @@ async fn any_tower_service_streams_large_bodies_over_both_versions_of_http() {
         assert_eq!(response.headers()["seen"], seen);
         assert!(response.into_body().collect().await.unwrap().to_bytes() == sent);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -218,7 +218,7 @@ async fn a_panic_fails_one_request_and_a_wrong_url_gets_a_clear_error() {
         let error = client.get(url).await.unwrap_err().to_string();
         assert!(error.contains(words), "{url}: {error}");
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -265,6 +265,6 @@ async fn the_host_reaches_a_service_that_only_another_machine_has() {
         .await["status"]["desiredNumberScheduled"],
         1
     );
-    second.shutdown().await;
-    first.shutdown().await;
+    second.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
 }

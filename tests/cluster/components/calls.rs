@@ -105,7 +105,7 @@ async fn every_kind_of_value_comes_back_unchanged_from_any_member() {
                 .starts_with("{rights: {}, colour: red,")
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -150,7 +150,7 @@ async fn resources_and_multi_function_calls_work_only_on_the_callers_member() {
         "may have at most 1 MiB",
     );
     assert_eq!(act(&near, "text", 2 << 20).await.unwrap().len(), 2 << 20);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -218,7 +218,7 @@ async fn a_wrong_call_gets_a_clear_error_and_leaves_a_shared_instance_alone() {
             .contains("must be per-call, pooled or shared"),
         "{refusal}"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -241,7 +241,7 @@ async fn the_pod_says_whether_calls_share_an_instance_or_run_at_once() {
         seen.push(act(&client, "calls", 0).await.unwrap());
         assert_eq!(seen, counts, "{instances}");
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -284,7 +284,7 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
         status_when(&cluster, "coracle-1", |_| true).await["restartCount"],
         0
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -309,7 +309,7 @@ async fn a_caller_on_any_member_finds_out_that_a_shared_instance_was_replaced() 
         dropped.await.unwrap_err();
         assert_ne!(instance().await, second);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -334,7 +334,7 @@ async fn traps_are_logged_and_fail_only_their_own_calls() {
         let log = cluster.client().request_text(log).await.unwrap();
         assert_eq!(log.matches("a call failed: ").count(), 9);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -359,7 +359,7 @@ async fn a_call_waits_for_a_pod_that_is_on_its_way_but_not_for_one_that_fails() 
         "no pod took the call",
     );
     assert!(began.elapsed() < Duration::from_secs(5));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -396,7 +396,7 @@ async fn a_call_waits_out_a_slow_start_through_a_service_and_despite_a_short_tim
     let answer = Ok(Some("42".to_owned()));
     assert_eq!(answers, (answer.clone(), answer));
     assert!(began.elapsed() > Duration::from_secs(3));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -425,7 +425,7 @@ async fn calls_to_a_deployment_that_cannot_start_from_zero_wait_in_bounded_numbe
 
     assert_fails(first, CallErrorKind::Unavailable, "too many calls");
     assert_eq!(position, 1_024);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -439,7 +439,7 @@ async fn an_idle_pool_drops_all_its_instances() {
     tokio::time::sleep(Duration::from_secs(21)).await;
 
     assert_eq!(act(&client, "calls", 0).await.unwrap(), "1");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -465,7 +465,7 @@ async fn an_instance_that_leaks_is_renewed_before_its_container_exceeds_its_limi
         })
         .await;
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -494,9 +494,9 @@ async fn a_component_that_cannot_be_instantiated_is_never_ready() {
         status["lastState"]["terminated"]["exitCode"] == 134
     })
     .await;
-    cluster.add_image("plugin", library("").as_bytes()).unwrap();
+    cluster.import_image("plugin", library("")).await.unwrap();
     cluster.wait_for("pod/web", "Ready", TIMEOUT).await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -566,7 +566,7 @@ async fn a_call_over_http_needs_the_verb_create_on_the_subresource_call_of_its_t
     ] {
         assert!(call("POST", other).await.contains("forbidden"), "{other}");
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -603,5 +603,5 @@ async fn a_result_that_is_too_large_or_malformed_is_no_fault_of_the_caller() {
         client.call_wave("bytes(2)").await.unwrap().unwrap(),
         "[0, 0]"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

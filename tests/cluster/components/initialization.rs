@@ -57,7 +57,7 @@ async fn each_pod_has_its_own_snapshot_and_a_seed_repeats_it() {
         let cluster = in_virtual_time().await;
         assert_greets(&cluster, "ada").await;
         runs.push(assert_greets(&cluster, "bob").await);
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
     assert_eq!(runs[0], runs[1]);
 }
@@ -76,7 +76,7 @@ async fn a_snapshot_is_not_written_to_the_data_directory() {
     pod["spec"]["containers"][0]["resources"]["limits"]["coracle.dev/fuel"] = "1G".into();
     ready(&cluster, pod).await;
     assert!(greeting(&cluster, "ada").await.starts_with("hello ada"));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let mut paths = vec![directory.path().to_owned()];
     while let Some(path) = paths.pop() {
@@ -109,7 +109,7 @@ async fn a_program_that_cannot_be_initialized_waits_with_the_reason() {
         let message = status["state"]["waiting"]["message"].as_str().unwrap();
         assert!(message.contains(words), "{message}");
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -131,7 +131,7 @@ async fn a_function_that_fails_or_exceeds_a_limit_fails_its_container() {
         assert_ne!(status["state"]["terminated"]["exitCode"], 0);
         assert!(status.to_string().contains(words), "{status}");
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -152,7 +152,7 @@ async fn a_pod_is_not_ready_while_its_function_runs_and_stops_at_once() {
 
     let path = "/api/v1/namespaces/default/pods/sleep";
     cluster
-        .request(Request::new(Method::Delete, path, UserInfo::default()))
+        .request(Request::new(Method::Delete, path, UserInfo::admin("admin")))
         .await;
     let deleted = cluster.wait_for(
         "pod/sleep",
@@ -160,5 +160,5 @@ async fn a_pod_is_not_ready_while_its_function_runs_and_stops_at_once() {
         Duration::from_secs(5),
     );
     deleted.await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

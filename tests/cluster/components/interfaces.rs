@@ -57,7 +57,7 @@ async fn a_host_function_knows_its_caller_and_has_a_state_that_ends_with_the_con
         .request(Request::new(
             Method::Delete,
             "/api/v1/namespaces/default/pods/one",
-            UserInfo::default(),
+            UserInfo::admin("admin"),
         ))
         .await;
     eventually("the state ends", TIMEOUT, async || {
@@ -79,7 +79,7 @@ async fn a_host_function_knows_its_caller_and_has_a_state_that_ends_with_the_con
         "{status}"
     );
     assert_eq!(act(&other, "count", 0).await.unwrap(), "2");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -124,7 +124,7 @@ async fn a_pod_imports_an_interface_only_with_the_rule_that_the_refusal_names() 
         .wait_for("pod/web", "Ready", Duration::from_mins(10))
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -164,7 +164,7 @@ async fn an_interface_may_have_streams_and_asynchronous_functions_on_any_member(
         });
         assert_eq!(total.await.unwrap(), 110);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -212,7 +212,7 @@ async fn a_host_function_that_panics_fails_hangs_or_blocks_affects_only_its_gues
     );
     seen.release.set(()).unwrap();
     blocking.await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -254,7 +254,7 @@ async fn a_later_call_of_an_instance_that_blocks_on_a_file_still_times_out() {
         CallErrorKind::Timeout,
         "2s",
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]

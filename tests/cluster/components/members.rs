@@ -75,7 +75,7 @@ async fn calls_take_turns_among_the_pods_of_the_callers_member() {
         assert_eq!(answers.len(), 2, "{answers:?}");
         assert!(answers.iter().all(|pod| pod.ends_with(" on coracle-1")));
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// Rolls `web` to another version while eight callers call it. Every call must succeed.
@@ -122,7 +122,7 @@ async fn a_rolling_update_under_load_fails_no_call_of_a_service_or_a_deployment(
             "3",
         )
         .await;
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
 }
 
@@ -141,7 +141,7 @@ async fn calls_keep_a_deployment_awake_and_start_it_after_it_has_scaled_to_zero(
     };
     eventually("the pod is gone", TIMEOUT, is_empty).await;
     assert_ne!(act(&client, "whoami", 0).await.unwrap(), first);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -175,7 +175,7 @@ async fn a_call_whose_member_dies_has_an_unknown_outcome_and_later_calls_avoid_t
                 .ends_with("coracle-1")
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -193,7 +193,8 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
         .await
         .unwrap();
     plain
-        .add_image("plugin", &component("examples/plugin"))
+        .import_image("plugin", component("examples/plugin"))
+        .await
         .unwrap();
     let is_known = async || {
         read(&plain, "nodes/plain").await["metadata"]["annotations"]
@@ -242,7 +243,7 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
     super::options::check_cancellation(&client, &seen).await;
     roll_under_load(&plain, &client, 2, "2").await;
 
-    offering.shutdown().await;
+    offering.shutdown().await.unwrap();
     assert_fails(
         act(&client, "calls", 0).await,
         CallErrorKind::Unavailable,
@@ -259,6 +260,6 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
             .then_some(())
     };
     eventually("the node no longer offers the interface", TIMEOUT, is_gone).await;
-    changed.shutdown().await;
-    plain.shutdown().await;
+    changed.shutdown().await.unwrap();
+    plain.shutdown().await.unwrap();
 }

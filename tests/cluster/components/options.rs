@@ -70,7 +70,7 @@ async fn a_call_has_a_context_a_timeout_and_a_usage_and_can_be_canceled_on_any_m
             "doesn't count fuel",
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -89,7 +89,7 @@ async fn a_call_gets_exactly_its_fuel_budget_on_any_member() {
             assert_eq!(error.usage().fuel, Some(granted));
         }
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -106,7 +106,7 @@ async fn a_local_context_reaches_only_a_pod_of_the_callers_member() {
         CallErrorKind::Unavailable,
         "a local context does not cross members",
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -121,7 +121,7 @@ async fn a_call_that_waits_for_an_instance_until_its_timeout_has_not_run() {
     assert_eq!(slow.unwrap(), "1");
     assert_fails(hasty, CallErrorKind::Unavailable, "no free instance");
     assert_eq!(act(&client, "calls", 0).await.unwrap(), "2");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -167,7 +167,7 @@ async fn a_call_starts_on_its_callers_thread_and_keeps_its_span_and_priority_whe
         )
     };
     assert_eq!(niceness(after), niceness(before));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -182,5 +182,5 @@ async fn spinning_guests_leave_their_callers_only_thread_to_other_calls() {
         results = join_all([(); 4].map(|()| act(&spinner, "spin", 0))) => panic!("{results:?}"),
         result = act(&bystander, "sleep", 20) => assert_eq!(result.unwrap(), "1"),
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

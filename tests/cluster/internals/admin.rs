@@ -41,5 +41,5 @@ async fn only_masters_sign_users_into_groups_of_the_system() {
             .certificate
             .contains("CERTIFICATE")
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -15,7 +15,7 @@ async fn a_single_member_in_memory_drops_its_applied_entries() {
         cluster.apply(&map.to_string()).await.unwrap();
     }
     assert!(cluster.server().replica.status().await.unwrap().first > 1);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -44,5 +44,5 @@ async fn a_member_acknowledges_a_snapshot_only_after_it_has_decoded_the_state() 
             decodes
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

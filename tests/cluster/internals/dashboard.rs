@@ -147,7 +147,7 @@ async fn a_link_works_once_and_for_five_minutes() {
         403,
         "a session cannot renew itself"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,7 +178,7 @@ async fn a_session_has_the_permissions_of_its_token_and_expires_with_it() {
         200
     );
     assert_eq!(fetch(&cluster, &session, PODS, &[]).await.status(), 401);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -222,7 +222,7 @@ async fn a_session_and_its_watches_end_with_its_certificate_or_at_sign_out() {
         assert_eq!(began.elapsed().as_secs(), seconds);
         assert_eq!(fetch(&cluster, &session, PODS, &[]).await.status(), 401);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,7 +277,7 @@ async fn other_origins_and_the_proxy_cannot_use_a_session() {
     );
     let proxy = "GET /api/v1//namespaces/default/services/kubernetes:443/%70roxy/";
     assert_eq!(fetch(&cluster, &session, proxy, &[OWN]).await.status(), 403);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[test]
@@ -364,7 +364,7 @@ async fn a_user_sees_only_the_calls_within_readable_namespaces() {
         calls(&viewer).await,
         json!([{"namespace": "default", "service": "a", "from": from, "connections": 1}])
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -121,7 +121,7 @@ async fn the_paths_of_health_and_version_read_no_body() {
         .await;
         assert_eq!(answer.status(), 200, "{path}");
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,7 +147,7 @@ async fn the_bodies_of_one_namespace_are_limited_in_bytes_and_leave_room_for_oth
     let again = stall(&cluster, account("a", "a"), MAPS, large);
     until_idle().await;
     assert!(!again.is_finished(), "an ended request returns its bytes");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,7 +169,7 @@ async fn bodies_that_never_come_hold_no_request_slot() {
     until_idle().await;
     assert!(creates_at_once(&cluster, UserInfo::admin("admin")).await);
     assert!(creates_at_once(&cluster, account("d", "a")).await);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -214,7 +214,7 @@ async fn the_watches_of_a_namespace_count_together_and_the_administrator_has_roo
         .status(),
         200
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// The status line of a GET on a new connection.
@@ -268,5 +268,5 @@ async fn the_administrator_connects_while_anonymous_clients_hold_all_connections
     let administrator = format!("authorization: Bearer {}\r\n", cluster.token());
     assert_eq!(status_line(&cluster, &administrator).await, "HTTP/1.1 200");
     assert_eq!(status_line(&cluster, "").await, "HTTP/1.1 429");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -126,8 +126,8 @@ async fn after_an_interrupted_join_a_single_use_token_admits_the_same_machine_an
         .worker();
     let shed = joining.start().await.unwrap();
     assert_eq!(shed.members(), [id.0]);
-    shed.shutdown().await;
-    desk.shutdown().await;
+    shed.shutdown().await.unwrap();
+    desk.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -157,7 +157,7 @@ async fn a_token_that_lacks_its_secret_or_cannot_be_read_admits_no_machine() {
         }
     }
     assert_eq!(admitted, ["sound1"]);
-    desk.shutdown().await;
+    desk.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn a_thousand_spent_tokens_leave_room_for_a_new_one() {
     apply_as_new_machine(&desk, credential_of(&token))
         .await
         .unwrap();
-    desk.shutdown().await;
+    desk.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -198,8 +198,8 @@ async fn a_machine_joins_after_any_number_of_removals_and_gets_an_unused_id() {
         has_shrunk,
         "the list keeps both members and the last 1,000 removed ones"
     );
-    shed.shutdown().await;
-    desk.shutdown().await;
+    shed.shutdown().await.unwrap();
+    desk.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -218,5 +218,5 @@ async fn a_join_that_a_full_cluster_refuses_does_not_spend_the_token() {
     apply_as_new_machine(&desk, credential_of(&token))
         .await
         .unwrap();
-    desk.shutdown().await;
+    desk.shutdown().await.unwrap();
 }

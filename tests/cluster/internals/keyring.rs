@@ -198,7 +198,7 @@ async fn no_administrative_write_commits_after_the_revocation_of_its_credential(
         }
     }
     assert_eq!(committed, [""; 0]);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

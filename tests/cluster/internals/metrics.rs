@@ -119,7 +119,7 @@ async fn requests_are_counted_by_verb_and_resource_and_invented_names_share_thei
         ),
         1
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn a_request_is_in_flight_until_its_client_leaves() {
     assert_eq!(count(&scrape(&cluster).await, series), 1);
     drop(writing);
     assert_eq!(count(&scrape(&cluster).await, series), 0);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -181,7 +181,7 @@ async fn a_transfer_of_the_leadership_shows_in_the_term_the_role_and_the_queues(
     );
     let adds = r#"workqueue_adds_total{name="service-account-controller"}"#;
     assert!(!before.contains(adds) && count(&after, adds) >= 5);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -222,8 +222,8 @@ async fn two_machines_count_their_commits_and_their_traffic_and_every_metric_is_
     {
         assert!(page.contains(&format!("`{name}`")), "{name}");
     }
-    other.shutdown().await;
-    cluster.shutdown().await;
+    other.shutdown().await.unwrap();
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -268,7 +268,7 @@ async fn a_client_gets_open_metrics_only_when_it_asks_for_them() {
             (0, end)
         );
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// Keeps a line for each new span.
@@ -317,7 +317,7 @@ async fn each_request_and_each_reconcile_has_a_span() {
         .await,
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let lines = lines.lock().unwrap();
     for start in [
         r#"request method=POST path="/api/v1/namespaces" audit_id="#,

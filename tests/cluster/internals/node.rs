@@ -27,7 +27,7 @@ async fn only_a_real_node_receives_services() {
         .map(|(node, _)| node.as_str())
         .collect();
     assert_eq!(told, ["real"]);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn a_node_receives_the_objects_of_an_ephemeral_container_that_is_added_lat
     let changed = "{apiVersion: v1, kind: ConfigMap, metadata: {name: flags}, data: {a: b}}";
     cluster.apply(changed).await.unwrap();
     assert_eq!(changed_names(), ["flags"]);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -112,5 +112,5 @@ async fn a_node_drops_a_config_map_and_a_secret_with_the_last_pod_that_uses_them
         deleted.retain(|name| name != "kube-root-ca.crt");
         assert_eq!(deleted, expected);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -76,7 +76,7 @@ async fn a_client_that_floods_does_not_slow_another() {
     for answer in flooding {
         assert_eq!(answer.await.unwrap(), 200);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn a_throttled_client_gets_retry_after_and_health_checks_are_exempt() {
         zero.to_string(),
         "a limit of zero would refuse every client"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,7 +150,7 @@ async fn requests_that_wait_for_a_webhook_release_their_slots_and_are_limited() 
             .iter()
             .all(|answer| answer.status() == 500)
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -186,7 +186,7 @@ async fn a_manifest_holds_no_slot_while_its_objects_are_rate_limited() {
         200
     );
     assert!(cluster.now().duration_since(began).unwrap().as_secs() >= 8);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn a_stalled_body_times_out() {
         .await
         .unwrap_err();
     assert_eq!(refused.code, 408);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -233,7 +233,7 @@ async fn a_body_that_a_client_may_not_send_is_not_read() {
             .status(),
         403
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -245,5 +245,6 @@ async fn a_member_that_lost_a_task_is_not_healthy() {
     for path in ["/healthz", "/livez", "/readyz"] {
         assert_eq!(ask(path).await.status(), 500, "{path}");
     }
-    cluster.shutdown().await;
+    let error = cluster.shutdown().await.unwrap_err();
+    assert_eq!(error.to_string(), "the node panicked");
 }

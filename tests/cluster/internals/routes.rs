@@ -83,7 +83,7 @@ async fn every_route_refuses_the_most_privileged_user_that_lacks_its_permission(
         let status = status(&cluster, refused, &route.method, &format!("{path}{query}")).await;
         assert_eq!(status, 403, "{:?}", route.id);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -96,5 +96,5 @@ async fn a_query_does_not_change_whose_keys_are_authorized() {
     assert_eq!(get("/till/carts/keys").await, 200);
     assert_eq!(get("?serviceAccount=till").await, 403);
     assert_eq!(get("/bank/carts/keys?serviceAccount=till").await, 403);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -72,7 +72,7 @@ async fn with_a_slow_runtime(builder: ClusterBuilder) -> (Cluster, Arc<Slow>) {
 async fn a_shutdown_waits_until_a_slow_runtime_has_removed_its_containers() {
     let (cluster, slow) =
         with_a_slow_runtime(Cluster::builder().clock(ClusterClock::Virtual)).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert!(slow.is_clean.load(Ordering::Relaxed));
 }
 
@@ -85,7 +85,7 @@ async fn a_shutdown_waits_for_a_member_whose_stop_was_abandoned() {
             .await
             .is_err()
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert!(slow.is_clean.load(Ordering::Relaxed));
 }
 

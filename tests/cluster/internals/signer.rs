@@ -131,7 +131,7 @@ async fn an_approved_request_gets_a_certificate_that_the_api_server_accepts_with
             .digital_signature()
             && !parsed.is_ca()
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -154,5 +154,5 @@ async fn the_client_signer_issues_no_master_and_no_ca_certificate() {
         status["conditions"][1]["message"],
         "invalid usage for client certificate: cert sign"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -71,5 +71,5 @@ async fn the_first_start_waits_for_the_service_of_the_dns_because_nodes_read_its
         },
     );
     assert!(!is_bootstrapped(&store.view()));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

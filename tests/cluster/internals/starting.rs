@@ -35,7 +35,7 @@ async fn fill(cluster: &Cluster) -> String {
     let asked =
         json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
     let answer = cluster
-        .request(Request::new(Method::Post, path, UserInfo::default()).json(asked))
+        .request(Request::new(Method::Post, path, UserInfo::admin("admin")).json(asked))
         .await;
     serde_json::from_slice::<Value>(&answer.body.concat()).unwrap()["status"]["token"]
         .as_str()
@@ -111,7 +111,7 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
         assert!(is_found(&member.server, [&admin, &reader]).await);
         member.stop(&cluster.member_set().process).await;
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,7 +157,7 @@ async fn a_member_without_a_leader_since_its_start_never_serves_an_empty_store()
         .unwrap();
     assert!(is_found(&first.server, [&admin, &reader]).await);
     join_all([first, second].map(|member| member.stop(&cluster.member_set().process))).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -176,7 +176,7 @@ async fn a_graceful_stop_keeps_the_token_that_a_new_pod_needs_to_start_offline()
         .await
         .unwrap();
     let directory = cluster.member_set().process.directory.clone().unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     let pods = coracle_node_driver::node::CheckpointStore::open(directory, "own")
         .1
         .unwrap_or_default()

@@ -16,5 +16,5 @@ async fn an_archive_is_rejected_without_docker_engine() {
         refused.code == 400 && refused.message.contains("Docker Engine"),
         "{refused:?}"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

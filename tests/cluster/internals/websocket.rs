@@ -135,7 +135,7 @@ async fn a_watch_over_a_websocket_sends_one_message_per_event_and_closes_cleanly
     let mut watch = socket(open(&cluster, &short, "https://localhost", "any").await).await;
     assert_eq!(event(&mut watch).await, ("ADDED".into(), "second".into()));
     assert_eq!(read_frame(&mut watch).await, Frame::End(NORMAL.into()));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -148,7 +148,7 @@ async fn a_watch_over_a_websocket_needs_an_origin_and_takes_one_subprotocol() {
             .status(),
         400
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -195,5 +195,5 @@ async fn a_log_over_a_websocket_is_bytes_or_text_as_the_subprotocol_says() {
         open(&cluster, log, "", "v4.channel.k8s.io").await.status(),
         400
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

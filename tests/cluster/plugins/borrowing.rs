@@ -42,7 +42,7 @@ async fn a_spinning_call_has_its_limits_shares_its_callers_only_thread_and_can_b
     spinning.abort();
     assert!(spinning.await.unwrap_err().is_cancelled());
     assert_eq!(quoting(&plugin, &CALLS.to_string()).await, Ok(1));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -54,7 +54,7 @@ async fn a_call_borrows_and_has_its_limits_on_another_member_too() {
     let plugin = shared(&cluster).await;
     assert_ne!(of_pods(&cluster, "/spec/nodeName").await, ["coracle-1"]);
     assert_limits_hold(&plugin).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -73,7 +73,7 @@ async fn leaked_calls_hold_a_shared_instance_only_until_their_timeouts() {
     assert_eq!(quote(&plugin, CALLS).await, Ok(1));
     plugin.remove().await.unwrap();
     assert!(objects(&cluster).await.is_empty());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -96,5 +96,5 @@ async fn a_call_is_refused_if_it_could_block_its_caller_or_is_nested() {
     let outer = plugin.call_borrowing(async |_, _| Ok(quoting(&plugin, "1").await));
     let error = outer.await.unwrap().unwrap_err();
     assert!(error.to_string().contains("another call"), "{error}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -114,7 +114,7 @@ async fn a_bad_component_is_refused_and_the_old_version_keeps_serving() {
         generation
     );
     assert_eq!(read(&cluster, "/api/v1/namespaces/new").await["code"], 404);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -153,7 +153,7 @@ async fn the_functions_of_an_exported_interface_are_checked_with_their_types() {
         notes.call_size(&mut store, note).await
     });
     assert_eq!(size.await.unwrap(), 5);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[coracle_test_targets::needs_wasm_targets]
@@ -170,7 +170,7 @@ async fn a_component_from_a_toolchain_matches_its_world_with_every_kind_of_value
         .unwrap();
     let half = plugin.call(async |p, store| p.test_plugin_values().call_halve(store, 3.0).await);
     assert_eq!(half.await.unwrap().to_string(), "1.5");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -213,13 +213,13 @@ async fn an_invalid_name_or_setting_is_refused() {
         assert_refused(builder.deploy().await, PluginErrorKind::Invalid, words);
     }
     assert!(images(&cluster).await.is_empty());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let without_node = Cluster::builder().clock(ClusterClock::Virtual);
     let cluster = without_node.start().await.unwrap();
     let result = pricing(&cluster, priced(1)).deploy().await;
     assert_refused(result, PluginErrorKind::Invalid, "nodes(1)");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -263,7 +263,7 @@ metadata: {name: plugin-stocked, namespace: acme}
     assert_eq!(read(&cluster, account).await["kind"], "ServiceAccount");
     assert!(cluster.plugins().await.unwrap().is_empty());
     assert!(images(&cluster).await.is_empty());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,12 +275,12 @@ async fn a_handle_does_not_call_a_deployment_that_is_not_a_plugin() {
     let mut foreign = deployment(&cluster).await;
     foreign["metadata"]["labels"] = json!({"app": "other"});
     let path = "/apis/apps/v1/namespaces/acme/deployments/pricing";
-    let request = Request::new(Method::Put, path, UserInfo::default()).json(foreign);
+    let request = Request::new(Method::Put, path, UserInfo::admin("admin")).json(foreign);
     assert!(cluster.request(request).await.is_success());
 
     let error = quote(&plugin, 1).await.unwrap_err();
     assert_eq!(error.kind(), CallErrorKind::NotFound, "{error}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -290,7 +290,7 @@ async fn a_missing_image_is_not_pulled_and_the_next_deploy_restores_it() {
     let image = plugin.status().await.unwrap().image;
     cluster.remove_image(&image).await.unwrap();
     let pods = "/api/v1/namespaces/acme/pods";
-    let request = Request::new(Method::Delete, pods, UserInfo::default());
+    let request = Request::new(Method::Delete, pods, UserInfo::admin("admin"));
     assert!(cluster.request(request).await.is_success());
 
     let problem = problem_of(&plugin).await;
@@ -303,7 +303,7 @@ async fn a_missing_image_is_not_pulled_and_the_next_deploy_restores_it() {
 
     pricing(&cluster, priced(3)).deploy().await.unwrap();
     assert_eq!(quote(&plugin, 1).await.unwrap(), 3);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -322,5 +322,5 @@ async fn a_host_accepts_an_older_world_and_calls_a_newer_function_where_it_exist
     assert_eq!(refund().await, Ok(12));
 
     grown.update(priced(2)).await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

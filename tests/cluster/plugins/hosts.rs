@@ -27,7 +27,7 @@ async fn a_plugin_survives_a_restart_and_deploying_it_again_changes_nothing() {
     let granted = pricing(&cluster, STOCKED).grant(STOCK);
     granted.deploy().await.unwrap();
     let pods = of_pods(&cluster, "/metadata/uid").await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let cluster = start().await;
     let found = cluster.find_plugin("acme/pricing").await.unwrap();
@@ -40,7 +40,7 @@ async fn a_plugin_survives_a_restart_and_deploying_it_again_changes_nothing() {
     found.update(priced(2)).await.unwrap();
     assert_eq!(quote(&found, 1).await.unwrap(), 2);
     assert_eq!(images(&cluster).await.len(), 1);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,8 +70,8 @@ async fn two_hosts_share_a_plugin_and_agree_after_concurrent_updates() {
     let price = quote(&of_second, 1).await.unwrap();
     assert!([2, 3].contains(&price));
     assert_settled(&first, &of_first, price).await;
-    second.shutdown().await;
-    first.shutdown().await;
+    second.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
 }
 
 /// The second host still has the old component, as during a rolling update of the hosts themselves.
@@ -105,8 +105,8 @@ async fn a_host_can_deploy_the_version_that_another_host_is_cleaning_up() {
         let image = of_second.status().await.unwrap().image;
         assert!(images(&second).await.contains(&image), "{image} is gone");
     }
-    second.shutdown().await;
-    first.shutdown().await;
+    second.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -115,7 +115,7 @@ async fn the_status_names_an_interface_that_a_restarted_host_no_longer_offers() 
     let cluster = host().data_dir(directory.path()).start().await.unwrap();
     let granted = pricing(&cluster, STOCKED).grant(STOCK);
     granted.deploy().await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let without_stock = Cluster::builder().nodes(1).data_dir(directory.path());
     let cluster = without_stock.start().await.unwrap();
@@ -125,7 +125,7 @@ async fn the_status_names_an_interface_that_a_restarted_host_no_longer_offers() 
 
     plugin.update(priced(2)).await.unwrap();
     assert_eq!(quote(&plugin, 1).await.unwrap(), 2);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// The temporary directory is a setting of the process, so this test runs in its own.
@@ -151,5 +151,5 @@ async fn without_a_temporary_directory_only_plugins_with_files_fail() {
     let result = pricing(&cluster, priced(3)).disk(1 << 20).deploy().await;
     assert_refused(result, PluginErrorKind::StartFailed, "TMPDIR");
     assert_eq!(quote(&plugin, 1).await, Ok(2));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

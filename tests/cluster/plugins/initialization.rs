@@ -18,7 +18,7 @@ async fn every_call_on_every_member_starts_from_the_initialized_state() {
     cluster.member(1).kill();
     cluster.member(2).lead().await.unwrap();
     assert_eq!(quote(&plugin, CALLS).await, Ok(2));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,7 +49,7 @@ async fn an_update_initializes_again_and_a_failure_keeps_the_old_version() {
         assert_refused(plugin.update(component).await, kind, words);
         assert_settled(&cluster, &plugin, 2).await;
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,7 +63,7 @@ async fn a_new_plugin_whose_closure_fails_has_its_grants_meanwhile_and_leaves_no
     assert_refused(result, PluginErrorKind::InitializationFailed, "only 7 left");
     assert!(objects(&cluster).await.is_empty());
     assert!(images(&cluster).await.is_empty());
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,7 +75,7 @@ async fn a_shared_instance_restarts_from_the_initialized_state() {
     assert_eq!(quote(&plugin, CALLS).await, Ok(3));
     quote(&plugin, TRAP).await.unwrap_err();
     assert_eq!(quote(&plugin, CALLS).await, Ok(2));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,7 +89,7 @@ async fn the_state_survives_a_restart_and_only_a_handle_with_the_closure_can_upd
     };
     let cluster = start().await;
     let pods = deploy(&cluster).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let cluster = start().await;
     let found = cluster.find_plugin("acme/pricing").await.unwrap();
@@ -97,7 +97,7 @@ async fn the_state_survives_a_restart_and_only_a_handle_with_the_closure_can_upd
     let result = found.update(priced(2)).await;
     assert_refused(result, PluginErrorKind::Invalid, "with `initialize`");
     assert_eq!(deploy(&cluster).await, pods);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// Under virtual time, a node mounts no directory of its machine.
@@ -120,7 +120,7 @@ async fn a_forbidden_or_unmountable_directory_fails_promptly_with_its_cause() {
         let result = after_call(builder(), 0).deploy().await;
         assert_refused(result, PluginErrorKind::InitializationFailed, words);
         assert!(start.elapsed() < Duration::from_mins(1));
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
 }
 
@@ -142,5 +142,5 @@ async fn an_initialization_survives_a_mount_that_fails_only_briefly() {
     let (updated, ()) = tokio::join!(plugin.update(priced(2)), late_secret);
     updated.unwrap();
     assert_eq!(quote(&plugin, CALLS).await, Ok(2));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -112,7 +112,7 @@ async fn by_default_a_plugin_has_no_network_files_token_keys_or_environment() {
         assert_denied(&plugin, what, subject).await;
     }
     assert_eq!(attempt(&plugin, "env", "").await, "");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -140,7 +140,7 @@ async fn a_plugin_gets_only_the_hosts_files_and_variables_that_it_is_given() {
     ] {
         assert_denied(&plugin, what, subject).await;
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// On the real clock, because only there does a node mount its machine's directories.
@@ -170,7 +170,7 @@ async fn a_plugin_reads_and_writes_only_the_directories_of_the_host_that_it_is_g
     assert_denied(&plugin, "create", "/rules/first").await;
     assert_denied(&plugin, "create", "/tmp/scratch").await;
     assert_denied(&plugin, "read", "/rules/../secret").await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[cfg(unix)]
@@ -197,7 +197,7 @@ async fn no_link_leads_a_nested_directory_out_of_a_writable_one() {
     std::os::unix::fs::symlink("..", &inner).unwrap();
     let words = "a link leads out of the writable directory";
     assert_refused(deploy("after").await, PluginErrorKind::StartFailed, words);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -219,7 +219,7 @@ async fn a_plugins_keys_are_its_own_survive_a_rollout_and_go_with_it() {
     let successor = with_keys("acme/one").deploy().await.unwrap();
     assert_eq!(attempt(&successor, "key", "").await, "");
     assert_eq!(attempt(&neighbor, "key", "").await, "own");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -243,7 +243,7 @@ async fn a_new_plugin_gets_no_keys_from_one_whose_removal_was_interrupted() {
             pods[0]["metadata"].get("deletionTimestamp").cloned()
         };
         eventually("the pod terminates", TIMEOUT, is_terminating).await;
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     };
     let (removed, ()) = tokio::join!(plugin.remove(), interruption);
     assert_eq!(removed.unwrap_err().kind(), PluginErrorKind::Cluster);
@@ -252,7 +252,7 @@ async fn a_new_plugin_gets_no_keys_from_one_whose_removal_was_interrupted() {
     set_finalizers_of_pod(&cluster, &[]).await;
     let successor = deploy(&cluster).await;
     assert_eq!(attempt(&successor, "key", "").await, "");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -272,7 +272,7 @@ async fn an_initialized_rust_plugin_keeps_its_heap_but_cannot_keep_a_stream() {
 
     let result = deploy_after("print").await;
     assert_refused(result, PluginErrorKind::InitializationFailed, "a resource");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 async fn set_finalizers_of_pod(cluster: &Cluster, finalizers: &[&str]) {
@@ -281,7 +281,7 @@ async fn set_finalizers_of_pod(cluster: &Cluster, finalizers: &[&str]) {
         pod["metadata"]["finalizers"] = json!(finalizers);
         let name = pod["metadata"]["name"].as_str().unwrap();
         let path = format!("/api/v1/namespaces/acme/pods/{name}");
-        let request = Request::new(Method::Put, path, UserInfo::default()).json(pod);
+        let request = Request::new(Method::Put, path, UserInfo::admin("admin")).json(pod);
         cluster.request(request).await.is_success().then_some(())
     };
     eventually("the pod is updated", TIMEOUT, is_written).await;
@@ -314,11 +314,11 @@ async fn a_grant_lasts_as_long_as_a_version_has_it() {
     // The garbage collector finds the objects of a plugin that is deleted with kubectl.
     granted().deploy().await.unwrap();
     let path = "/apis/apps/v1/namespaces/acme/deployments/pricing";
-    let request = Request::new(Method::Delete, path, UserInfo::default());
+    let request = Request::new(Method::Delete, path, UserInfo::admin("admin"));
     assert!(cluster.request(request).await.is_success());
     let is_gone = async || objects(&cluster).await.is_empty().then_some(());
     eventually("all objects are gone", TIMEOUT, is_gone).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -334,7 +334,7 @@ async fn hundreds_of_calls_that_each_use_their_memory_wait_for_the_host_at_once(
     for result in join_all(calls).await {
         assert_eq!(result.unwrap(), 7);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// Makes calls at the same time, for each of which the host takes a second.
@@ -355,7 +355,7 @@ async fn a_replica_runs_as_many_calls_at_once_as_its_host_allows() {
     let plugin = builder.deploy().await.unwrap();
     assert_eq!(slow_calls(&plugin, 3).await.as_secs(), 1);
     assert_eq!(slow_calls(&plugin, 4).await.as_secs(), 2);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -374,7 +374,7 @@ async fn no_call_begins_while_thirty_two_compute() {
     let spinning = tokio::time::timeout(Duration::from_millis(200), join_all(calls));
     spinning.await.unwrap_err();
     assert_eq!(begun.available_permits(), 32);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -392,7 +392,7 @@ async fn the_waiting_calls_of_two_tenants_leave_instances_for_a_third() {
     };
     let (_, took) = tokio::join!(flood, third);
     assert!(took < Duration::from_millis(1_100), "{took:?}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// On the real clock, because only there do instances come from a pool.
@@ -430,7 +430,7 @@ async fn a_plugin_with_many_memories_tables_or_core_instances_cannot_exhaust_the
         .deploy()
         .await;
     assert_refused(result, PluginErrorKind::StartFailed, "table count too high");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// On the real clock, because only there do instances come from a pool.
@@ -459,7 +459,7 @@ async fn busy_plugins_with_garbage_collected_heaps_do_not_fail_each_other() {
         assert_eq!(result.unwrap(), 7);
     }
     drop(calls);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -474,7 +474,7 @@ async fn a_plugin_without_files_stays_on_the_callers_thread_when_it_asks_for_the
         (call.await.unwrap() == 1).then_some(())
     };
     eventually("a call stays on its thread", TIMEOUT, has_stayed).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -501,5 +501,5 @@ async fn a_pod_cannot_misspell_or_drop_its_denied_capabilities() {
 
     let error = cluster.apply(&pod("")).await.unwrap_err();
     assert!(error.to_string().contains("may not be added"), "{error}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -50,7 +50,7 @@ async fn calls_that_do_not_fit_together_take_turns_and_another_tenant_notices_no
     let (results, other) = tokio::join!(calls, other_tenant);
     assert_eq!(results, vec![Ok(7); 14]);
     assert_eq!(other, Ok(8));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,7 +80,7 @@ async fn a_call_that_gets_no_memory_within_its_deadline_fails_alone_and_names_th
     assert_eq!(too_large.unwrap_err().kind(), CallErrorKind::OutOfMemory);
     assert_eq!(began.elapsed().as_secs(), 0);
     assert_eq!(restarts(&cluster).await, 0);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,7 +93,7 @@ async fn of_calls_that_wait_for_each_others_memory_one_fails_and_the_rest_finish
     let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     assert_eq!(errors.len(), 1, "{errors:?}");
     assert!(errors[0].to_string().contains("no room"), "{errors:?}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +127,7 @@ async fn a_pod_within_its_request_takes_the_memory_of_the_largest_call_and_of_no
     assert_eq!(small, Ok(7));
     let pod = read(&cluster, "/api/v1/namespaces/default/pods/guest").await;
     assert_eq!(pod["status"]["phase"], "Succeeded");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -153,7 +153,7 @@ async fn a_pod_that_only_pretends_to_be_a_plugin_does_not_start() {
         status.contains("is only for components").then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// On the real clock, because only there does a node measure its machine.
@@ -178,5 +178,5 @@ async fn only_a_plugin_with_a_disk_needs_free_disk_space_and_its_error_has_the_a
         error.contains("is short of disk space (nodefs.available fell to"),
         "{error}"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -39,7 +39,7 @@ async fn restarted() -> Restarted {
     let cluster = start(Arc::default()).await;
     let builder = pricing(&cluster, STOCKED.replace("(memory 15)", asking));
     builder.grant(STOCK).deploy().await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 
     let stock = Arc::default();
     let cluster = start(Arc::clone(&stock)).await;
@@ -60,7 +60,7 @@ async fn a_plugin_is_ready_without_running_and_a_dynamic_call_starts_it() {
     assert_eq!(host.stock.questions.load(Ordering::SeqCst), 0);
     let answer = host.plugin.client().call_wave("quote(1)").await;
     assert_eq!(answer.unwrap().unwrap(), "1");
-    host.cluster.shutdown().await;
+    host.cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,5 +71,5 @@ async fn a_plugin_that_fails_to_start_at_its_first_call_reports_the_problem() {
     assert_eq!(error.kind(), CallErrorKind::Unavailable, "{error}");
     let problem = problem_of(&host.plugin).await;
     assert!(problem.contains("unreachable"), "{problem}");
-    host.cluster.shutdown().await;
+    host.cluster.shutdown().await.unwrap();
 }

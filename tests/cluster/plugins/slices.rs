@@ -71,7 +71,7 @@ async fn random_bytes_are_limited_by_a_plugins_time_slice_and_its_memory() {
         let error = quote(&plugin, 65 << 20).await.unwrap_err();
         assert!(error.to_string().contains("random bytes"), "{error}");
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn an_instance_with_a_large_memory_does_not_run_on_the_callers_thread() {
     for _ in 0..20 {
         assert!(!stays_on_caller(&plugin, 0).await);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn a_reused_instance_that_has_stalled_its_caller_keeps_away() {
     for _ in 0..5 {
         assert!(!stays_on_caller(&plugin, 0).await);
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -128,5 +128,5 @@ async fn a_call_that_times_out_returns_only_once_its_last_slice_is_over() {
         let error = call.timeout(Duration::from_millis(30)).await.unwrap_err();
         assert_eq!(Arc::strong_count(&running), 1, "{error}");
     }
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

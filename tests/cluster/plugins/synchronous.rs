@@ -39,7 +39,7 @@ fn a_plugin_goes_through_its_life_on_another_executor() {
         let error = quote(&plugin, 1).await.unwrap_err();
         assert_eq!(error.kind(), CallErrorKind::NotFound);
     });
-    coracle::block_on(cluster.shutdown());
+    coracle::block_on(cluster.shutdown()).unwrap();
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_borrowing_call_waits_for_the_hosts_timer_on_another_executor() {
     let call = plugin.call_borrowing(async |p, store| p.call_quote(store, count.parse()?).await);
     let call = call.local_context(Duration::from_millis(5));
     assert_eq!(without_tokio(call.into_future()), Ok(7));
-    coracle::block_on(cluster.shutdown());
+    coracle::block_on(cluster.shutdown()).unwrap();
 }
 
 #[test]

@@ -64,7 +64,7 @@ async fn the_waiting_calls_of_ten_plugins_leave_instances_for_another_namespace(
     let (flooded, took) = tokio::join!(try_join_all(flood), neighbor);
     assert!(took < Duration::from_millis(100), "{took:?}");
     flooded.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,7 +98,7 @@ async fn a_namespace_whose_idle_instances_fill_its_share_is_told_so_and_stops_no
     shared[0].remove().await.unwrap();
     assert_eq!(starved.status().await.unwrap().problem, None);
     assert_eq!(quote(&starved, 1).await, Ok(2));
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -115,7 +115,7 @@ async fn only_its_own_namespace_may_run_the_image_of_a_plugin() {
     let error = cluster.apply(pod("default").as_str()).await.unwrap_err();
     assert!(error.to_string().contains("another namespace"), "{error}");
     cluster.apply(pod("acme").as_str()).await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,7 +127,7 @@ async fn a_snapshot_is_encrypted_on_disk_and_survives_a_new_key_and_a_restore() 
     let cluster = host().data_dir(&data).start().await.unwrap();
     deploy_with_secret(&cluster).await;
     cluster.save_backup(&backup, None).await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert_hides_secret(directory.path());
 
     coracle::restore_backup(&backup, &coracle::BackupKey::Found, &restored, None).unwrap();
@@ -137,7 +137,7 @@ async fn a_snapshot_is_encrypted_on_disk_and_survives_a_new_key_and_a_restore() 
         let plugin = cluster.find_plugin("acme/pricing").await.unwrap();
         let answer = async || quote(&plugin, 0).await.ok();
         assert_eq!(eventually("it answers", TIMEOUT, answer).await, SECRET);
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
         assert_hides_secret(&data);
     }
 }
@@ -150,7 +150,7 @@ async fn each_member_encrypts_its_copy_of_a_snapshot() {
     let builder = pricing(&cluster, REMEMBERING)
         .initialize(async |p, store| p.call_quote(store, SECRET).await.map(drop));
     builder.replicas(3).deploy().await.unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert_hides_secret(directory.path());
 }
 
@@ -166,5 +166,5 @@ async fn the_code_of_a_snapshot_is_encrypted_in_the_cache() {
     // One file is for the component before its initialization.
     assert_eq!(fs::read_dir(&cache).unwrap().count(), 2);
     assert_hides_secret(&cache);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

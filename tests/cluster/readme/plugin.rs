@@ -20,7 +20,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let quote = pricing.call(async |p, store| p.call_quote(store, 3).await);
     println!("{} cents", quote.await?);
 
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

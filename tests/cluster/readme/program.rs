@@ -29,7 +29,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let response = client.get("http://hello.default.pod:8080").await?;
     print!("{}", str::from_utf8(response.body())?); // Hello from hello
 
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }
 

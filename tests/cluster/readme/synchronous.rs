@@ -31,7 +31,7 @@ fn main() -> anyhow::Result<()> {
     let quote = pricing.call(async |p, store| p.call_quote(store, 3).await);
     assert_eq!(block_on(quote)?, 600);
 
-    block_on(cluster.shutdown());
+    block_on(cluster.shutdown())?;
     Ok(())
 }
 

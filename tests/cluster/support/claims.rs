@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use coracle::api::json::items;
 use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder};
+use coracle_api::json::items;
 use serde_json::{Value, json};
 
 use super::waiting::eventually;
@@ -63,7 +63,7 @@ pub(crate) async fn with_notes(builder: ClusterBuilder, kind: &str) -> Cluster {
 }
 
 pub(crate) async fn get(cluster: &Cluster, path: &str) -> Value {
-    let request = Request::new(Method::Get, path, UserInfo::default());
+    let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
     cluster.request(request).await.value()
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn until_runs_on(cluster: &Cluster, accepts: impl Fn(u64) -> bo
 
 pub(crate) async fn patch_node(cluster: &Cluster, member: u64, spec: Value) {
     let path = format!("/api/v1/nodes/node-{member}");
-    let request = Request::new(Method::Patch, path, UserInfo::default())
+    let request = Request::new(Method::Patch, path, UserInfo::admin("admin"))
         .json(json!({"spec": spec}))
         .content_type("application/merge-patch+json");
     assert!(cluster.request(request).await.is_success());
@@ -137,5 +137,5 @@ pub(crate) async fn survives_the_loss_of_its_member(builder: ClusterBuilder, kin
     cluster.member(lost).start().await.unwrap();
     drain_to(&cluster, lost).await;
     until_served(&cluster, "first second", TIMEOUT).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -118,7 +118,7 @@ pub(crate) async fn quote(plugin: &Plugin<Pricing>, count: u32) -> Result<u32, C
 }
 
 pub(crate) async fn read(cluster: &Cluster, path: &str) -> Value {
-    let request = Request::new(Method::Get, path, UserInfo::default());
+    let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
     cluster.request(request).await.value()
 }
 
@@ -129,7 +129,7 @@ pub(crate) async fn deployment(cluster: &Cluster) -> Value {
 /// Lists the objects of a resource in the namespace `acme` that belong to a plugin.
 pub(crate) async fn labeled(cluster: &Cluster, group: &str, resource: &str) -> Vec<Value> {
     let path = format!("{group}/namespaces/acme/{resource}");
-    let request = Request::new(Method::Get, path, UserInfo::default());
+    let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
     let request = request.query("labelSelector", "coracle.dev/plugin");
     let list = cluster.request(request).await.value();
     list["items"].as_array().unwrap().clone()

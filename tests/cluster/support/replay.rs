@@ -87,7 +87,7 @@ impl Scenario {
         for _ in 0..=self.seconds {
             seconds.tick().await;
             for path in LISTS {
-                let request = Request::new(Method::Get, path, UserInfo::default());
+                let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
                 let list = cluster.request(request).await.value();
                 let items = list["items"].as_array().expect("a list has items");
                 let versions = items.iter().map(ToString::to_string);
@@ -95,7 +95,7 @@ impl Scenario {
             }
         }
         let trace = cluster.trace().to_string();
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
         Run {
             trace,
             objects: objects.join("\n"),

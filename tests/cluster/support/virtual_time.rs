@@ -31,7 +31,7 @@ pub(crate) fn deployment(name: &str, replicas: u32) -> String {
 
 pub(crate) async fn read(cluster: &Cluster, path: &str) -> Value {
     cluster
-        .request(Request::new(Method::Get, path, UserInfo::default()))
+        .request(Request::new(Method::Get, path, UserInfo::admin("admin")))
         .await
         .value()
 }
@@ -59,7 +59,10 @@ pub(crate) async fn status(cluster: &Cluster, pod: &str) -> Value {
 pub(crate) async fn start(images: &[(&str, &str)]) -> Cluster {
     let cluster = virtual_cluster().nodes(1).start().await.unwrap();
     for (name, text) in images {
-        cluster.add_image(name, text.as_bytes()).unwrap();
+        cluster
+            .import_image(name, String::from(*text))
+            .await
+            .unwrap();
     }
     cluster
 }

@@ -285,7 +285,7 @@ async fn the_files_of_a_claim_are_removed_with_the_claim_or_with_the_cluster() {
     cluster.delete(&manifest("deleted")).await.unwrap();
     tokio::time::sleep(Duration::from_mins(1)).await;
     assert_eq!(exist(), [false, true]);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert_eq!(exist(), [false, false]);
 }
 

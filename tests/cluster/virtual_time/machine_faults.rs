@@ -252,7 +252,10 @@ async fn a_crashed_node_reboots_with_its_log_its_images_and_its_volumes() {
     for members in [1, 3] {
         for source in ["emptyDir: {}", "persistentVolumeClaim: {claimName: data}"] {
             let cluster = start(members).await;
-            cluster.add_image("counts", &guest(COUNTS_STARTS)).unwrap();
+            cluster
+                .import_image("counts", guest(COUNTS_STARTS))
+                .await
+                .unwrap();
             cluster.apply(claim).await.unwrap();
             create_with_volume(&cluster, "app", "counts", source).await;
             until(&cluster, "pod/app", "Ready").await;
@@ -266,7 +269,7 @@ async fn a_crashed_node_reboots_with_its_log_its_images_and_its_volumes() {
             sleep(Duration::from_secs(1)).await;
             let starts = lines(&cluster, "app").await;
             assert_eq!(starts[0].number, 2, "{members} members, {source}");
-            cluster.shutdown().await;
+            cluster.shutdown().await.unwrap();
         }
     }
 }
@@ -276,7 +279,7 @@ async fn a_node_has_the_images_that_were_added_while_it_was_down() {
     let cluster = start(1).await;
     let crash = crash_node(&cluster, "coracle").await;
     sleep(Duration::from_secs(1)).await;
-    cluster.add_image("late", &guest(TICKS)).unwrap();
+    cluster.import_image("late", guest(TICKS)).await.unwrap();
     cluster.heal(crash).await.unwrap();
     create(&cluster, "app", "late", "").await;
     until(&cluster, "pod/app", "Ready").await;
@@ -381,7 +384,7 @@ async fn a_cluster_shuts_down_while_its_only_node_is_paused() {
     let cluster = start(1).await;
     pause(&cluster, FaultTarget::node("coracle")).await;
     let stopping = tokio::time::timeout(Duration::from_secs(5), cluster.shutdown());
-    stopping.await.unwrap();
+    stopping.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -148,7 +148,7 @@ async fn an_hour_of_sleep_passes_on_both_clocks_and_the_seed_decides_the_random_
         run(&cluster, "everything", spec).await;
         check_end(&cluster, "everything", "Failed", 3600).await;
         logs.push(log(&cluster, "everything").await);
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
     let [first, again, other] = [0, 1, 2].map(|run| logs[run].split_once("drawn order").unwrap());
     assert!(

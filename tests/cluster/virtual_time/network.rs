@@ -77,7 +77,7 @@ async fn guests_find_a_service_by_name_and_see_the_client_address() {
         read(&cluster, "/api/v1/namespaces/default/pods/client").await["status"]["podIP"].clone();
     let expected = format!("web heard \"hello\" from {}", address.as_str().unwrap());
     assert!(heard.ends_with(&expected), "{heard} is not {expected}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -97,7 +97,7 @@ async fn guests_send_datagrams_to_a_service() {
         heard.starts_with("heard \"hello\", 5 bytes, from 10."),
         "{heard}"
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -119,7 +119,7 @@ async fn a_policy_refuses_a_guests_connection() {
     );
     run(&cluster, "after", &["ask", "web:80", "hello"], "Never").await;
     last_message(&cluster, "after", "Succeeded").await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 /// The runtime's guests for WASI 0.3.
@@ -193,5 +193,5 @@ async fn guests_of_the_newest_wasi_sleep_for_an_hour_of_the_tests_time_and_find_
         .wait_for("pod/service", "Ready", Duration::from_mins(1))
         .await
         .unwrap();
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -332,7 +332,7 @@ async fn a_cluster_on_the_system_clock_takes_no_faults() {
     let fault = "partition a from b".parse().unwrap();
     let error = cluster.inject(fault).await.unwrap_err();
     assert!(error.to_string().contains("Virtual"), "{error}");
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 async fn with_guests(builder: ClusterBuilder) -> Cluster {

@@ -146,7 +146,7 @@ async fn the_seed_fixes_the_jitter_of_kube_rs() {
     for _ in 0..2 {
         let cluster = virtual_cluster().start().await.unwrap();
         jitters.push(fastrand::u64(..));
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
     assert_eq!(jitters[0], jitters[1]);
 }

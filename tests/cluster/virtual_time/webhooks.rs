@@ -41,7 +41,7 @@ async fn a_slow_script_mutates_the_pods_that_a_controller_creates() {
         .unwrap();
     assert_eq!(pods(&cluster).await[0]["metadata"]["labels"]["mesh"], "on");
     assert!(cluster.now().duration_since(started).unwrap() >= delay);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -95,7 +95,7 @@ async fn a_component_is_called_through_its_service_and_missed_by_name_before_it_
             .unwrap_err()
             .contains("denied the request: says the guest")
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[needs_wasm_targets]
@@ -131,5 +131,5 @@ async fn a_webhook_scales_to_zero_one_idle_time_after_its_last_call() {
         (read(&cluster, path).await["spec"]["replicas"] == 0).then_some(())
     })
     .await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

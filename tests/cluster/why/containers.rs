@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::Script;
-use coracle::why::Verdict;
+use coracle_why::Verdict;
 
 use super::{
     after_a_wrong_password, apply_and_settle, assert_cause_contains, assert_fails, builder, object,
@@ -149,7 +149,7 @@ async fn a_shutdown_ends_a_followed_log_and_leaves_other_logs_complete() {
     let following = open("container=idle&follow=true").await;
     // The bug affected every second log.
     let others = futures_util::future::join_all([(); 20].map(|()| open("container=c"))).await;
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
     assert_eq!(following.collect_bytes().await.unwrap(), "");
     for log in others {
         assert_eq!(

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle::Cluster;
 use coracle::api::{Method, Request, UserInfo};
-use coracle::why::{Explanation, Verdict};
+use coracle_why::{Explanation, Verdict};
 
 use super::{apply_and_settle, builder, fetch_json, object, pod, spec, why, with_guests, workload};
 
@@ -80,7 +80,7 @@ async fn a_crash_outlasts_its_pod_and_the_pods_events() {
     assert_eq!(gone.incidents[0].cause, cause);
 
     let path = "/apis/apps/v1/namespaces/default/deployments/web";
-    let deletion = Request::new(Method::Delete, path, UserInfo::default());
+    let deletion = Request::new(Method::Delete, path, UserInfo::admin("admin"));
     assert!(cluster.request(deletion).await.is_success());
     apply_and_settle(&cluster, &deployment("image: 'idle:1'")).await;
     assert_healthy_after(&why(&cluster, "deploy").await, cause);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::api::{Method, Request, UserInfo};
-use coracle::why::{Overview, Role, Verdict};
+use coracle_why::{Overview, Role, Verdict};
 use serde_json::json;
 
 use super::{
@@ -46,7 +46,7 @@ async fn a_lost_member_explains_its_pods_also_without_a_majority() {
     assert_eq!(
         (
             lost.role,
-            &*coracle::why::relative(lost.unreachable_since.as_ref().unwrap(), &status.now)
+            &*coracle_why::relative(lost.unreachable_since.as_ref().unwrap(), &status.now)
         ),
         (Role::Unreachable, "10s ago")
     );
@@ -83,11 +83,11 @@ async fn a_container_that_ended_with_its_node_is_starting_unless_it_never_restar
         cluster.apply(&(node + &pod)).await.unwrap();
         let end = json!({
             "exitCode": 137, "reason": "ContainerStatusUnknown",
-            "message": coracle::api::phrases::NODE_RESTARTED,
+            "message": coracle_api::phrases::NODE_RESTARTED,
         });
         let status = json!({"containerStatuses": [{"name": "c", "state": {"terminated": end}}]});
         let path = "/api/v1/namespaces/default/pods/web/status";
-        let report = Request::new(Method::Patch, path, UserInfo::default())
+        let report = Request::new(Method::Patch, path, UserInfo::admin("admin"))
             .content_type("application/merge-patch+json")
             .json(json!({ "status": status }));
         assert!(cluster.request(report).await.is_success());

@@ -1,6 +1,6 @@
 //! An explanation contains only what the caller may read.
 
-use coracle::why::{Explanation, Overview, Verdicts};
+use coracle_why::{Explanation, Overview, Verdicts};
 
 use super::{after_a_wrong_password, fetch_json, object};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::Cluster;
-use coracle::why::{Overview, Verdict, Verdicts};
+use coracle_why::{Overview, Verdict, Verdicts};
 use k8s_openapi::api::core::v1::Event;
 use kube::api::ListParams;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use coracle::why::Verdict;
 use coracle::{ClusterClock, Script};
+use coracle_why::Verdict;
 
 use super::{
     CLAIM, apply_and_settle, assert_fails, builder, fetch_json, object, pod, spec, why,
@@ -153,6 +153,6 @@ async fn a_volume_that_the_node_cannot_mount_is_named() {
             why(&cluster, "pod").await.cause.find(part)
         })
         .await;
-        cluster.shutdown().await;
+        cluster.shutdown().await.unwrap();
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::Script;
-use coracle::why::Verdict;
+use coracle_why::Verdict;
 
 use super::{
     apply_and_settle, assert_cause_contains, assert_fails, builder, object, pod, spec, why,

@@ -93,8 +93,9 @@ impl Embedded {
 impl Drop for Embedded {
     fn drop(&mut self) {
         if let Some((cluster, runtime)) = self.running.take() {
-            runtime.block_on(cluster.shutdown());
+            let stopped = runtime.block_on(async move { cluster.shutdown().await });
             runtime.shutdown_timeout(END_WAIT);
+            assert!(stopped.is_ok() || std::thread::panicking(), "{stopped:?}");
         }
     }
 }

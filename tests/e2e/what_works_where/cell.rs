@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use coracle::ApplyOptions;
-use coracle::api::json::{items, text};
 use coracle::api::{Method, Request, UserInfo};
 use coracle::plugin::Plugin;
+use coracle_api::json::{items, text};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -101,7 +101,7 @@ impl<'a> Cell<'a> {
     /// Sends a request for a core resource of the cell's namespace.
     pub(super) async fn request(&self, method: Method, resource: &str) -> Value {
         let path = format!("/api/v1/namespaces/{}/{resource}", self.namespace);
-        let request = Request::new(method, path, UserInfo::default());
+        let request = Request::new(method, path, UserInfo::admin("admin"));
         self.host.cluster.request(request).await.value()
     }
 

@@ -79,9 +79,9 @@ impl Host {
 
     pub(super) async fn stop(self) {
         if let Some(worker) = self.worker {
-            worker.shutdown().await;
+            worker.shutdown().await.unwrap();
         }
-        self.cluster.shutdown().await;
+        self.cluster.shutdown().await.unwrap();
     }
 }
 

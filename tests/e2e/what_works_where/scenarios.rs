@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 use coracle::api::Method;
-use coracle::api::json::items;
+use coracle_api::json::items;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use coracle::api::typed::PersistentVolume;
+use coracle_api::typed::PersistentVolume;
 use serde_json::Value;
 
 use crate::connection::Connection;

@@ -189,7 +189,7 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
 
 fn objects(selector: ClusterSelector, kind: &str, namespace: &NamespaceOption) -> Option<Source> {
     let namespace = namespace.resolve(&selector).ok()?;
-    let path = coracle::api::Registry::builtin()
+    let path = coracle_api::Registry::builtin()
         .by_name(kind)?
         .path(&encode(&namespace), "");
     Some(Source {

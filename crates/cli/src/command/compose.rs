@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::json::{items, text};
 use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
+use coracle_api::json::{items, text};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -1,10 +1,10 @@
 //! `coracle list`: prints one line per workload, healthy or not.
 
 use anyhow::Result;
-use coracle::api::json::items;
-use coracle::why::{ObjectVerdict, Verdict};
+use coracle_api::json::items;
 use coracle_routes::table::ListVerdicts;
 use coracle_routes::types::StatusParameters;
+use coracle_why::{ObjectVerdict, Verdict};
 use serde_json::Value;
 
 use super::object::collection;

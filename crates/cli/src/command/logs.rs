@@ -4,8 +4,8 @@
 pub(super) mod together;
 
 use anyhow::{Context as _, Result};
-use coracle::api::json::items;
-use coracle::api::typed::{ContainerStatus, Pod};
+use coracle_api::json::items;
+use coracle_api::typed::{ContainerStatus, Pod};
 
 use self::together::{Prefixed, Selection};
 use super::object::Object;

@@ -1,8 +1,8 @@
 //! The names of objects on the command line: `KIND/NAME` with kubectl's kinds, or a bare `NAME`.
 
 use anyhow::{Context as _, Result};
-use coracle::api::Registry;
-use coracle::api::typed::AnyObject;
+use coracle_api::Registry;
+use coracle_api::typed::AnyObject;
 use http::Method;
 use serde_json::{Value, json};
 

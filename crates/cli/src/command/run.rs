@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Result, bail};
-use coracle::api::well_known::NAMESPACE_IMAGE_HOST;
+use coracle_api::well_known::NAMESPACE_IMAGE_HOST;
 
 use self::images::Program;
 use self::volumes::ImageVolumes;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle::cli::shell_word;
-use coracle::why::{
-    Budget, HealthSummary, Machine, Members, Overview, Role, UnhealthyObject, relative,
-};
 use coracle_routes::table::{GetStatus, ListPorts, ListVolumes};
 use coracle_routes::types::StatusParameters;
+use coracle_why::{
+    Budget, HealthSummary, Machine, Members, Overview, Role, UnhealthyObject, relative,
+};
 use indicatif::HumanBytes;
 
 use super::snapshot::record;

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle::Applied;
-use coracle::api::json::{items, text};
 use coracle::cli::UNMOUNTED_VOLUME;
+use coracle_api::json::{items, text};
 
 use super::object::{Object, collection};
 use crate::connection::Connection;

@@ -10,8 +10,8 @@ pub(super) mod restore;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::storage::{FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, Move};
-use coracle::api::typed::{Node, PersistentVolume};
+use coracle_api::storage::{FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, Move};
+use coracle_api::typed::{Node, PersistentVolume};
 use coracle_routes::table::CancelClaimDeletion;
 use coracle_routes::types::ClaimParameters;
 use coracle_volume::ReplicatedVolume;
@@ -128,7 +128,7 @@ async fn find_claim(connection: &Connection, claim: &Claim) -> Result<Option<Val
 /// Returns the Nodes that can store files, which fake ones cannot.
 async fn real_nodes(connection: &Connection) -> Result<Vec<Value>> {
     let list = connection.get("/api/v1/nodes").await?;
-    let nodes = coracle::api::json::items(&list, "items").iter();
+    let nodes = coracle_api::json::items(&list, "items").iter();
     Ok(nodes.filter(|node| is_real(node)).cloned().collect())
 }
 

@@ -1,8 +1,8 @@
 //! `coracle why`: prints a member's explanation of an object's state, starting with the cause.
 
 use anyhow::Result;
-use coracle::api::events::incident::NODE_RESTARTED;
-use coracle::why::{Explanation, Incident, TimelineEntry, Verdict, relative};
+use coracle_api::events::incident::NODE_RESTARTED;
+use coracle_why::{Explanation, Incident, TimelineEntry, Verdict, relative};
 
 use crate::args::Why;
 use crate::connection::{self, Connection, DEFAULT_NAMESPACE};

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use coracle::api::json::list;
+use coracle_api::json::list;
 use coracle_base::parse_duration;
 use serde_json::Value;
 

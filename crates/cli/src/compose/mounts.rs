@@ -10,8 +10,8 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use coracle::api::json::{include, push, set, text};
 use coracle::cli::unmounted_volumes;
+use coracle_api::json::{include, push, set, text};
 use serde_json::{Value, json};
 
 use super::key::Key;

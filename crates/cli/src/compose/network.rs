@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
-use coracle::api::json::{entries, include, items, push, texts};
-use coracle::api::name::{dns_label, dns_subdomain};
+use coracle_api::json::{entries, include, items, push, texts};
+use coracle_api::name::{dns_label, dns_subdomain};
 use serde_json::{Value, json};
 
 use super::key::Key;

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use coracle::api::json::text;
+use coracle_api::json::text;
 use serde_json::{Value, json};
 
 use super::images::{Image, Request};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use coracle::api::json::{entries, push, set, texts};
-use coracle::api::name::qualified_name;
-use coracle::api::workload::pod::{SAFE_SYSCTLS, escape_references};
+use coracle_api::json::{entries, push, set, texts};
+use coracle_api::name::qualified_name;
+use coracle_api::workload::pod::{SAFE_SYSCTLS, escape_references};
 use serde_json::{Value, json};
 
 use super::images::{Image, Request, User};

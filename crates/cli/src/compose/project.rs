@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf, absolute};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::codec::yaml::{self, Outline};
-use coracle::api::json::{entries, text};
+use coracle_api::codec::yaml::{self, Outline};
+use coracle_api::json::{entries, text};
 use serde_json::{Value, json};
 use tokio::process::Command;
 

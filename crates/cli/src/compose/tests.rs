@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use coracle::api::codec::yaml;
+use coracle_api::codec::yaml;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -1,6 +1,6 @@
 //! Translates `restart`, `deploy` and `depends_on`, and wraps a service's pod in its workload.
 
-use coracle::api::json::set;
+use coracle_api::json::set;
 use serde_json::{Value, json};
 
 use super::key::Key;

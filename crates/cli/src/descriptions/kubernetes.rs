@@ -72,14 +72,14 @@ pub(crate) fn text() -> String {
 
 #[cfg(test)]
 mod tests {
-    use coracle::api::openapi::DescriptionTable;
+    use coracle_api::openapi::DescriptionTable;
 
     use super::*;
 
     #[test]
     fn every_served_kind_of_kubernetes_has_a_schema() {
         let schemas = schemas();
-        for resource in coracle::api::Registry::builtin().resources() {
+        for resource in coracle_api::Registry::builtin().resources() {
             let group = &resource.gvk.group_version.group;
             let version = &resource.gvk.group_version.version;
             let end = format!(

@@ -1,6 +1,6 @@
 //! Placeholders that `kubectl explain` shows in a build without Kubernetes' descriptions.
 
-use coracle::api::schema::Schema;
+use coracle_api::schema::Schema;
 
 const FOR_TYPES: &str = "This coracle binary was built without Kubernetes' descriptions of types \
     and fields. To get them, build it with `--features descriptions`.";
@@ -21,7 +21,7 @@ pub(crate) fn text() -> String {
 
 #[cfg(test)]
 mod tests {
-    use coracle::api::openapi::DescriptionTable;
+    use coracle_api::openapi::DescriptionTable;
 
     use super::*;
 

@@ -17,7 +17,7 @@ impl ClusterBuilder {
     /// async fn main() -> Result<(), Box<dyn std::error::Error>> {
     ///     let compiler = coracle::ChildCompiler::init()?;
     ///     let cluster = coracle::Cluster::builder().compiler(compiler).start().await?;
-    ///     cluster.shutdown().await;
+    ///     cluster.shutdown().await?;
     ///     Ok(())
     /// }
     /// ```

@@ -158,7 +158,7 @@ impl Cluster {
         let patch = Request::new(
             Method::Patch,
             format!("/api/v1/nodes/{name}"),
-            UserInfo::default(),
+            UserInfo::admin("admin"),
         );
         let annotations = json!({fake_node::ANNOTATION: state.annotation_value()});
         let patch = patch.json(json!({"metadata": {"annotations": annotations}}));
@@ -179,7 +179,7 @@ impl Cluster {
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/eviction");
         let eviction =
             json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
-        self.write(Request::new(Method::Post, path, UserInfo::default()).json(eviction))
+        self.write(Request::new(Method::Post, path, UserInfo::admin("admin")).json(eviction))
             .await
     }
 

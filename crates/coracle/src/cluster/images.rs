@@ -18,9 +18,8 @@ pub struct ImageSummary {
     pub digest: String,
     /// The size of the WebAssembly binary or of the container image, in bytes.
     pub size: u64,
-    /// The names of the nodes that have an imported image. It is empty for any other image, for a
-    /// moment after [`Cluster::add_image`], under [`crate::ClusterClock::Virtual`], and in the
-    /// result of [`Cluster::import_image`].
+    /// The names of the nodes that have an imported image. It is empty for any other image, under
+    /// [`crate::ClusterClock::Virtual`], and in the result of [`Cluster::import_image`].
     pub nodes: Vec<String>,
 }
 
@@ -39,8 +38,7 @@ impl Cluster {
     /// this name is replaced.
     ///
     /// When this returns, a pod on any member can use the image. With several machines it waits up
-    /// to ten seconds for a second copy, and logs a warning if there is none. Unlike
-    /// [`Self::add_image`], it does not block the caller's thread.
+    /// to ten seconds for a second copy, and logs a warning if there is none.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]

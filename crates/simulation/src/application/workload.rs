@@ -87,7 +87,7 @@ impl Workload {
             "/apis/apps/v1/namespaces/{}/{}/{}",
             key.namespace, key.resource.resource, key.name
         );
-        let request = Request::new(Method::Patch, path, UserInfo::default());
+        let request = Request::new(Method::Patch, path, UserInfo::admin("admin"));
         request
             .json(json!({"spec": spec}))
             .content_type("application/strategic-merge-patch+json")
@@ -125,7 +125,7 @@ pub(crate) fn requests(disruption: &Disruption, workloads: &[Workload]) -> Vec<R
             let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/eviction");
             let eviction =
                 json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
-            vec![Request::new(Method::Post, path, UserInfo::default()).json(eviction)]
+            vec![Request::new(Method::Post, path, UserInfo::admin("admin")).json(eviction)]
         }
         Disruption::Scale { workload, replicas } => {
             let found = scalable(workloads, workload);

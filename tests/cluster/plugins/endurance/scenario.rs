@@ -101,7 +101,7 @@ pub(crate) async fn run(plugins: usize, history: History) {
         let limit = before.allowing_for(LOG_TAIL_BYTES_MAX);
         host.wait_for_usage(&limit, HISTORY_TTL + TIMEOUT).await;
     }
-    host.cluster.shutdown().await;
+    host.cluster.shutdown().await.unwrap();
 }
 
 struct Host {
@@ -124,7 +124,7 @@ impl Host {
     /// Restarts the cluster, and calls every plugin without waiting for it to be ready.
     async fn restart(self) -> Self {
         let began = Instant::now();
-        self.cluster.shutdown().await;
+        self.cluster.shutdown().await.unwrap();
         let mut host = Self::start(&self.directory).await;
         for mut deployed in self.deployed {
             let found = host.cluster.find_plugin(&name(deployed.number)).await;

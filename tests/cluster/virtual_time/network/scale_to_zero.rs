@@ -43,7 +43,7 @@ async fn an_idle_deployment_stops_and_answers_a_guests_first_connection_or_datag
     let cluster = cluster().await;
     for (protocol, server, client) in [("TCP", "serve", "ask"), ("UDP", "udp-serve", "udp-ask")] {
         cluster
-            .request(Request::new(Method::Delete, WEB, UserInfo::default()))
+            .request(Request::new(Method::Delete, WEB, UserInfo::admin("admin")))
             .await;
         expose(&cluster, protocol).await;
         cluster.apply(&web("1m", server)).await.unwrap();
@@ -67,7 +67,7 @@ async fn an_idle_deployment_stops_and_answers_a_guests_first_connection_or_datag
     assert!(
         has_event(&cluster, "ScaledToZero").await && has_event(&cluster, "ScaledFromZero").await
     );
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,5 +90,5 @@ async fn a_deployment_without_a_service_keeps_running_and_a_new_leader_takes_ove
     expose(&cluster, "TCP").await;
     cluster.member(cluster.leader().unwrap()).kill();
     assert_eq!(replicas_after(&cluster, 20).await, 0);
-    cluster.shutdown().await;
+    cluster.shutdown().await.unwrap();
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::why::{Budget, Overview};
+use coracle_why::{Budget, Overview};
 use serde_json::{Value, json};
 
 use super::NODE;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
-use coracle::api::json::{condition, items, items_mut, text};
+use coracle_api::json::{condition, items, items_mut, text};
 use serde_json::Value;
 
 use super::Stack;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use coracle::api::json::{items, text};
+use coracle_api::json::{items, text};
 use serde_json::Value;
 
 use super::Stack;

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Parser as _;
-use coracle::api::well_known::DEV_IMAGE_HOST;
 use coracle::{Cluster, Manifest};
+use coracle_api::well_known::DEV_IMAGE_HOST;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -128,7 +128,8 @@ impl DevCluster {
     pub(super) async fn stop(self) {
         if let Some(temporary) = self.temporary {
             let images = image::stored(&self.connection).await.unwrap_or_default();
-            temporary.cluster.shutdown().await;
+            // A temporary cluster has nothing to save.
+            let _ = temporary.cluster.shutdown().await;
             // Docker Engine outlives the cluster, and keeps an image while a container uses it.
             for image in images {
                 if image.name.starts_with(DEV_IMAGE_HOST) {

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::json::items;
+use coracle_api::json::items;
 use coracle_os::process::ProcessGroup;
 use serde_json::Value;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use coracle::api::json::items;
+use coracle_api::json::items;
 use serde_json::Value;
 use tokio::process::Command;
 

@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use coracle::api::Registry;
 use coracle::cli::{CliOptions as _, Components, StandIn};
 use coracle::{AuditOptions, Cluster, ClusterBuilder};
+use coracle_api::Registry;
 
 use super::admission::Admission;
 use super::flags::{Flags, ignored, unsupported};
@@ -70,9 +70,7 @@ pub(super) async fn run(mut flags: Flags, options: &Options) -> Result<()> {
         () = interrupted() => {}
         () = cluster.stopped() => {}
     }
-    let failure = cluster.failure().map(str::to_owned);
-    cluster.shutdown().await;
-    failure.map_or(Ok(()), |reason| Err(anyhow::Error::msg(reason)))
+    Ok(cluster.shutdown().await?)
 }
 
 fn configure(

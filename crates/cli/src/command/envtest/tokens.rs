@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
-use coracle::api::UserInfo;
+use coracle_api::UserInfo;
 
 /// Returns the user of each token. If a token occurs twice, its last line wins.
 pub(super) fn parse(file: &str) -> Result<BTreeMap<String, UserInfo>> {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coracle::api::json::items;
-use coracle::api::typed::{ContainerStatus, Pod};
+use coracle_api::json::items;
+use coracle_api::typed::{ContainerStatus, Pod};
 use coracle_base::Timestamp;
 use serde_json::Value;
 use tokio::task::JoinSet;

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coracle::api::json::items;
-use coracle::api::storage::claim_name;
-use coracle::api::typed::Pod;
+use coracle_api::json::items;
+use coracle_api::storage::claim_name;
+use coracle_api::typed::Pod;
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;

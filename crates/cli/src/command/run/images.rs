@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use coracle::api::json::items;
+use coracle_api::json::items;
 use coracle_routes::table::PruneImages;
 use coracle_routes::types::{ImageRecord, PruneParameters};
 use tokio::time::Instant;

@@ -1,7 +1,7 @@
 //! `coracle run --job`: runs a program once. Standard output gets only the program's log.
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use coracle::api::json::items;
+use coracle_api::json::items;
 use coracle_routes::OUTPUT_BYTES_HEADER;
 use http::Method;
 use serde_json::Value;

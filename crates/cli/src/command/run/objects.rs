@@ -1,7 +1,7 @@
 //! Builds a program's objects from the command line's options.
 
-use coracle::api::annotations::initialize::INITIALIZE;
-use coracle::api::workload::pod::escape_references;
+use coracle_api::annotations::initialize::INITIALIZE;
+use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 use super::images::is_in;

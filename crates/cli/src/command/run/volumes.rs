@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
-use coracle::api::json::{items, text};
 use coracle::cli::{mount_path, unmounted_volumes};
+use coracle_api::json::{items, text};
 
 use super::workload::{Existing, Workload};
 use crate::compose::pod_of;

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use coracle::api::json::{items, text};
-use coracle::api::name::dns_1035_label;
-use coracle::api::well_known::{DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
 use coracle::cli::Verb;
-use coracle::why::{Explanation, Verdict};
 use coracle::{ApplyOptions, Manifest};
+use coracle_api::json::{items, text};
+use coracle_api::name::dns_1035_label;
+use coracle_api::well_known::{DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
+use coracle_why::{Explanation, Verdict};
 use serde_json::Value;
 use tokio::time::Instant;
 

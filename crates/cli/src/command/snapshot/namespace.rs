@@ -13,16 +13,16 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::BackupKey;
-use coracle::api::json::{items, text};
-use coracle::api::resources::SERVICE_ACCOUNTS;
-use coracle::api::storage::RESTORE_PENDING;
-use coracle::api::typed::{AnyObject, Node};
 use coracle::cli::backup::namespace::{
     Contents, PartReader, SavedClaim, SavedImage, SavedNamespace, SavedObject, StoredValue,
 };
-use coracle::why::pluralize;
+use coracle_api::json::{items, text};
+use coracle_api::resources::SERVICE_ACCOUNTS;
+use coracle_api::storage::RESTORE_PENDING;
+use coracle_api::typed::{AnyObject, Node};
 use coracle_routes::table::{ImportImage, SetValue};
 use coracle_routes::types::{KeyParameters, NameParameters, SnapshotRequest};
+use coracle_why::pluralize;
 use http::Method;
 use serde_json::{Value, json};
 

@@ -1,18 +1,16 @@
 //! The rules for restoring a namespace's objects: which ones, in which order, and without which
 //! fields. They mostly follow Velero's.
 
-use coracle::api::json::{items, text};
-use coracle::api::resources::{
+use coracle::cli::backup::namespace::{SavedClaim, SavedObject};
+use coracle_api::json::{items, text};
+use coracle_api::resources::{
     CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES,
     ENDPOINTS, EVENTS, JOBS, LEASES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_QUOTAS,
     SECRETS, SERVICES, STATEFUL_SETS, kind_of,
 };
-use coracle::api::storage::{
-    BOUND_BY_CONTROLLER, REPLICATED_CLASS, RESTORE_PENDING, SELECTED_NODE,
-};
-use coracle::api::typed::{AnyObject, Job, PersistentVolume, Pod, Service};
-use coracle::api::{FOREGROUND, GroupResource, ORPHAN, Resource};
-use coracle::cli::backup::namespace::{SavedClaim, SavedObject};
+use coracle_api::storage::{BOUND_BY_CONTROLLER, REPLICATED_CLASS, RESTORE_PENDING, SELECTED_NODE};
+use coracle_api::typed::{AnyObject, Job, PersistentVolume, Pod, Service};
+use coracle_api::{FOREGROUND, GroupResource, ORPHAN, Resource};
 use serde_json::{Value, json};
 
 const WORKLOADS: [GroupResource; 8] = [

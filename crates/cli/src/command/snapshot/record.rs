@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use coracle::why::{Members, relative};
 use coracle_base::Timestamp;
+use coracle_why::{Members, relative};
 use http::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -11,11 +11,11 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result, ensure};
 use coracle::Cluster;
-use coracle::api::typed::AnyObject;
 use coracle::cli::{self, Clock};
-use coracle::why::line;
+use coracle_api::typed::AnyObject;
 use coracle_base::Timestamp;
 use coracle_disk::{move_into_place, remove_durably};
+use coracle_why::line;
 use tokio::time::Instant;
 
 use super::record::Record;

@@ -1,8 +1,8 @@
 //! `coracle volume convert`: asks a local claim's node to make the claim replicated, and waits.
 
 use anyhow::{Result, bail};
-use coracle::api::storage::{MOVE_FAILED, MOVED_FROM, Move};
-use coracle::api::typed::PersistentVolume;
+use coracle_api::storage::{MOVE_FAILED, MOVED_FROM, Move};
+use coracle_api::typed::PersistentVolume;
 
 use super::{annotation, check, new_id, request_move, until_ended, until_removed, volume_of};
 use crate::args::Claim;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::storage::kept::{CopyPosition, KeptFiles, KeptReason};
-use coracle::api::typed::Node;
-use coracle::api::well_known::WORKER_ROLE;
+use coracle_api::storage::kept::{CopyPosition, KeptFiles, KeptReason};
+use coracle_api::typed::Node;
+use coracle_api::well_known::WORKER_ROLE;
 use coracle_base::{Timestamp, human_duration};
 use coracle_routes::table::{GetSettings, ListKeptFiles, PurgeKeptFiles};
 use coracle_routes::types::{KeptListParameters, KeptParameters};
@@ -330,7 +330,7 @@ pub(super) async fn purge(arguments: &VolumePurge) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use coracle::api::storage::kept::KeptCopy;
+    use coracle_api::storage::kept::KeptCopy;
 
     use super::*;
 

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::storage::RELEASE_COPIES;
-use coracle::api::typed::{Node, PersistentVolume};
+use coracle_api::storage::RELEASE_COPIES;
+use coracle_api::typed::{Node, PersistentVolume};
 use coracle_routes::table::ListVolumes;
 use coracle_routes::types::{CopyRecord, CopyState, VolumeRecord};
 use coracle_volume::placement::{NodeState, Observed, Placement};
@@ -51,7 +51,7 @@ impl Inspected {
 
     async fn read(connection: &Connection, volume: &Value) -> Result<Self> {
         let nodes = connection.get(NODES).await?;
-        Self::of(volume, coracle::api::json::items(&nodes, "items")).context(
+        Self::of(volume, coracle_api::json::items(&nodes, "items")).context(
             "the claim is not replicated; `coracle volume restore` restores it from a backup",
         )
     }
@@ -64,9 +64,7 @@ impl Inspected {
 /// Returns the replicated volumes that have a copy on a node.
 async fn volumes_on(connection: &Connection, node: &str) -> Result<Vec<Inspected>> {
     let volumes = connection.get(VOLUMES).await?;
-    let mut volumes: Vec<&Value> = coracle::api::json::items(&volumes, "items")
-        .iter()
-        .collect();
+    let mut volumes: Vec<&Value> = coracle_api::json::items(&volumes, "items").iter().collect();
     volumes.retain(|volume| {
         let replicated = ReplicatedVolume::of(PersistentVolume(volume));
         replicated.is_some_and(|it| it.placement.copy_on(node).is_some())
@@ -75,7 +73,7 @@ async fn volumes_on(connection: &Connection, node: &str) -> Result<Vec<Inspected
         return Ok(Vec::new());
     }
     let nodes = connection.get(NODES).await?;
-    let nodes = coracle::api::json::items(&nodes, "items");
+    let nodes = coracle_api::json::items(&nodes, "items");
     let snapshots = volumes.iter().filter_map(|it| Inspected::of(it, nodes));
     Ok(snapshots.collect())
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::storage::{DATABASE, DIRECTORY, Move, RESTORE_PENDING, SELECTED_NODE};
-use coracle::api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
+use coracle_api::storage::{DATABASE, DIRECTORY, Move, RESTORE_PENDING, SELECTED_NODE};
+use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_routes::table::{GetSettings, UPLOAD_PIECE_BYTES_MAX, UploadVolume};
 use coracle_routes::types::UploadParameters;
 use http::Method;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use coracle::api::json::items;
-use coracle::api::resources::SERVICE_ACCOUNTS;
-use coracle::api::typed::{AnyObject, PersistentVolume, PersistentVolumeClaim};
 use coracle::cli::backup::namespace::{
     Contents, SavedClaim, SavedImage, SavedNamespace, SavedObject, StoredValue,
 };
+use coracle_api::json::items;
+use coracle_api::resources::SERVICE_ACCOUNTS;
+use coracle_api::typed::{AnyObject, PersistentVolume, PersistentVolumeClaim};
 use coracle_routes::table::{GetValue, ListImages};
 use serde_json::Value;
 use tokio::time::Instant;
