@@ -78,6 +78,8 @@ pub use runtime::check::{CheckedLibrary, FuelCounting, LibraryError};
 pub use wasi::builtin::key_value::Error as WasiKeyValueError;
 pub use wasi::connector::{ConnectError, Connector, Endpoint};
 pub use wasi::interface::{Caller, Getter, HasCaller, Interface, InterfaceError};
+#[doc(hidden)]
+pub use wasi::linker::Linkers;
 pub use wasmtime;
 
 /// The version of wasmtime that this runtime is built on.

@@ -32,8 +32,67 @@ impl HasData for HasTable {
     type Data<'a> = &'a mut ResourceTable;
 }
 
+/// The linkers of one engine. This is public only for the tests in `tests/guests`.
+#[expect(
+    missing_debug_implementations,
+    reason = "wasmtime's linker of components has none"
+)]
+pub struct Linkers {
+    /// The linker of core modules.
+    pub modules: wasmtime::Linker<Guest>,
+    /// The linker of components.
+    pub components: Linker<Guest>,
+}
+
+impl Linkers {
+    pub(crate) fn new(
+        engine: &Engine,
+        calls: Calls,
+        interfaces: &Interfaces,
+    ) -> wasmtime::Result<Self> {
+        Ok(Self {
+            modules: for_modules(engine)?,
+            components: for_components(engine, calls, interfaces)?,
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn empty(engine: &Engine) -> Self {
+        Self {
+            modules: wasmtime::Linker::new(engine),
+            components: Linker::new(engine),
+        }
+    }
+
+    /// Links all versions of core WASI, and nothing else.
+    pub fn core(engine: &Engine) -> wasmtime::Result<Self> {
+        Self::new(engine, Calls::Concurrent, &Interfaces::default())
+    }
+
+    /// Returns the interfaces that [`Self::core`] must define.
+    pub fn core_interfaces() -> Vec<String> {
+        Interfaces::default().offered()
+    }
+
+    /// Replaces the file functions that would reveal the machine's times and inodes, or use a
+    /// thread.
+    #[cfg_attr(test, allow(dead_code, reason = "the unit tests link nothing"))]
+    pub(crate) fn for_virtual_time(mut self, calls: Calls) -> wasmtime::Result<Self> {
+        let modules = self.modules.allow_shadowing(true);
+        let components = self.components.allow_shadowing(true);
+        filesystem::wasi1::virtual_time::add_to_linker(modules)?;
+        filesystem::virtual_time::add_wasi2_to_linker(components)?;
+        if calls == Calls::Concurrent {
+            filesystem::virtual_time::add_wasi3_to_linker(components)?;
+        }
+        modules.allow_shadowing(false);
+        components.allow_shadowing(false);
+        Ok(self)
+    }
+}
+
 /// The imports of core modules: WASI 0.1.
-pub(crate) fn for_modules(engine: &Engine) -> wasmtime::Result<wasmtime::Linker<Guest>> {
+fn for_modules(engine: &Engine) -> wasmtime::Result<wasmtime::Linker<Guest>> {
     let mut linker = wasmtime::Linker::new(engine);
     add_forwarded_wasi1(&mut linker)?;
     sockets::wasi1::add_to_linker(&mut linker)?;
@@ -95,7 +154,7 @@ fn add_forwarded_wasi1(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result
 
 /// Builds the linker for components: WASI 0.2, WASI 0.3 if the engine supports concurrent calls,
 /// and the node's other interfaces.
-pub(crate) fn for_components(
+fn for_components(
     engine: &Engine,
     calls: Calls,
     interfaces: &Interfaces,
@@ -107,24 +166,6 @@ pub(crate) fn for_components(
     }
     interfaces.link(&mut linker, calls)?;
     Ok(linker)
-}
-
-/// Replaces the file functions that would reveal the machine's times and inodes, or use a thread.
-pub(crate) fn replace_for_virtual_time(
-    modules: &mut wasmtime::Linker<Guest>,
-    components: &mut Linker<Guest>,
-    calls: Calls,
-) -> wasmtime::Result<()> {
-    modules.allow_shadowing(true);
-    components.allow_shadowing(true);
-    filesystem::wasi1::virtual_time::add_to_linker(modules)?;
-    filesystem::virtual_time::add_wasi2_to_linker(components)?;
-    if calls == Calls::Concurrent {
-        filesystem::virtual_time::add_wasi3_to_linker(components)?;
-    }
-    modules.allow_shadowing(false);
-    components.allow_shadowing(false);
-    Ok(())
 }
 
 fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
@@ -209,6 +250,3 @@ impl client::HostWithStore<Guest> for HasClient {
         WasiHttp::send(&accessor.with_getter::<WasiHttp>(Guest::http), request).await
     }
 }
-
-#[cfg(test)]
-mod tests;

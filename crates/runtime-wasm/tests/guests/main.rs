@@ -13,6 +13,7 @@ mod images;
 mod imports;
 mod libraries;
 mod limits;
+mod linkers;
 mod mounts;
 mod platform;
 #[path = "../../../images/tests/registry/server.rs"]

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
+use coracle_runtime_wasm::Linkers;
 use wasmtime::{Config, Engine};
 
-use super::{Calls, Interfaces, MODULE, for_components, for_modules};
+const MODULE: &str = "wasi_snapshot_preview1";
 
 /// The source directory of wasmtime-wasi. Only Cargo knows whether it is in the registry cache or
 /// vendored.
@@ -44,12 +45,12 @@ fn shipped(path: &str) -> String {
     std::fs::read_to_string(WASMTIME_WASI.join(path)).unwrap()
 }
 
-fn engine() -> Engine {
+fn linkers() -> Linkers {
     let mut config = Config::new();
     config
         .wasm_component_model_async(true)
         .concurrency_support(true);
-    Engine::new(&config).unwrap()
+    Linkers::core(&Engine::new(&config).unwrap()).unwrap()
 }
 
 /// Returns the interface and the linked name of each function and resource in a WIT file that has
@@ -99,7 +100,7 @@ fn every_function_of_wasi_0_1_is_linked() {
         .map(|rest| rest.split_once('"').unwrap().0)
         .collect();
     assert!(names.len() >= 46, "only found {names:?}");
-    let mut linker = for_modules(&engine()).unwrap();
+    let mut linker = linkers().modules;
     names.push("nothing");
     names.retain(|name| linker.func_wrap(MODULE, name, || {}).is_ok());
     assert_eq!(names, ["nothing"]);
@@ -107,7 +108,7 @@ fn every_function_of_wasi_0_1_is_linked() {
 
 #[test]
 fn every_function_and_resource_of_wasi_filesystem_is_linked() {
-    let mut linker = for_components(&engine(), Calls::Concurrent, &Interfaces::default()).unwrap();
+    let mut linker = linkers().components;
     for version in ["p2", "p3"] {
         let mut items = declared(&shipped(&format!("src/{version}/wit/deps/filesystem.wit")));
         assert!(items.len() >= 27, "only found {items:?}");
@@ -119,4 +120,14 @@ fn every_function_and_resource_of_wasi_filesystem_is_linked() {
         });
         assert_eq!(items, [unknown]);
     }
+}
+
+#[test]
+fn every_offered_interface_is_linked() {
+    let mut linker = linkers().components;
+    let mut is_free = |name: &str| linker.root().func_wrap(name, |_, (): ()| Ok(())).is_ok();
+    for name in Linkers::core_interfaces() {
+        assert!(!is_free(&name), "{name} is not in the linker");
+    }
+    assert!(is_free("wasi:cli/nothing@0.2.12"));
 }
