@@ -171,13 +171,8 @@ fn the_readmes_second_command_rebuilds_nothing_after_the_first() {
 #[test]
 fn the_tests_rebuild_no_third_party_crate_after_the_readmes_first_command() {
     let mut twice = &features(&["--edges=no-dev"]) - &features(&["--workspace"]);
-    // The tests add `client` to the first three, and `descriptions` to the CLI.
-    let with_more_features = [
-        "coracle v",
-        "coracle-manifest v",
-        "coracle-search v",
-        "coracle-cli v",
-    ];
+    // The tests add `client` to the first two, and `descriptions` to the CLI.
+    let with_more_features = ["coracle v", "coracle-search v", "coracle-cli v"];
     twice.retain(|line| !with_more_features.iter().any(|name| line.starts_with(name)));
     assert!(
         twice.is_empty(),

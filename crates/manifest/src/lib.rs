@@ -12,6 +12,7 @@
 //! | `route` | serving a run over HTTP |
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -454,8 +455,17 @@ impl<T: std::borrow::Borrow<Value>> IntoManifest<Value> for T {
     }
 }
 
-#[cfg(feature = "client")]
-impl<K: kube::Resource + Serialize> IntoManifest<kube::core::TypeMeta> for &K {
+/// Lets another crate declare that `K` is a typed object, with a `Marker` of its own.
+///
+/// The crate `coracle` does so for `kube::Resource`. A feature of this crate for that would make
+/// cargo build the server and the member again for the tests.
+#[doc(hidden)]
+pub trait AcceptsTyped<Marker, K> {}
+
+impl<Marker, K: Serialize> IntoManifest<PhantomData<Marker>> for &K
+where
+    Manifest: AcceptsTyped<Marker, K>,
+{
     fn into_manifest(self) -> Result<Manifest, Error> {
         Manifest::from_objects([self])
     }

@@ -3,10 +3,18 @@
 use std::convert::Infallible;
 use std::fmt;
 
+use coracle_manifest::{AcceptsTyped, Manifest};
 use coracle_raft::MemberId;
 use coracle_search::client::{TestClient, boxed};
 
 use super::{Cluster, ClusterMember, ClusterResult};
+
+/// Marks kube's resources as manifests.
+#[derive(Debug)]
+#[expect(unnameable_types, reason = "the compiler infers it")]
+pub struct KubeResource;
+
+impl<K: kube::Resource> AcceptsTyped<KubeResource, K> for Manifest {}
 
 impl Cluster {
     /// Returns a `kube::Client` that talks to the cluster in-process, as the user `admin`.
