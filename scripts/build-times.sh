@@ -11,7 +11,7 @@
 #   outside     the first cargo build of a new crate that depends on coracle, with its default features
 #   embed       the first cargo test of a new crate that depends on coracle, without the feature wasm
 #   embed-wasm  the same with it
-#   edit        one line changed in apiserver, until that crate's tests have run, with CONTRIBUTING's settings
+#   edit        one line changed in apiserver, until that crate's tests have run, with `cargo edit`
 #   dist        the build of profile dist, and the size of its binary
 #
 # A warm row prepares itself unless its cold row ran before. CPU time excludes Docker Engine and its containers.
@@ -168,7 +168,7 @@ for row; do
     embed-wasm) embed '"client", "wasm"' ;;
     edit)
       clone edit
-      tests=(env CARGO_INCREMENTAL=1 CARGO_PROFILE_DEV_CODEGEN_UNITS=256 cargo test --package coracle-apiserver)
+      tests=(cargo edit test --package coracle-apiserver)
       prepare "${tests[@]}" --no-run
       change "$CHANGED"
       measure "${tests[@]}"
