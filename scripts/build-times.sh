@@ -6,7 +6,8 @@
 #   test-cold   cargo test --workspace, nothing built before
 #   test-warm   the same, built before
 #   up          the README's first command, until the pods are Ready
-#   both        that, and then cargo test --workspace in the same clone
+#   both        that, and then cargo test in the same clone
+#   all         the same with cargo test --workspace
 #   release     cargo build --release
 #   outside     the first cargo build of a new crate that depends on coracle, with its default features
 #   embed       the first cargo test of a new crate that depends on coracle, without the feature wasm
@@ -19,7 +20,7 @@
 # The builds need room in TMPDIR. Only the logs stay there.
 set -euo pipefail
 
-ROWS=(ci-cold ci-warm test-cold test-warm up both release outside embed embed-wasm edit dist)
+ROWS=(ci-cold ci-warm test-cold test-warm up both all release outside embed embed-wasm edit dist)
 [ $# -gt 0 ] || set -- "${ROWS[@]}"
 for row; do
   [[ " ${ROWS[*]} " == *" $row "* ]] || { echo "there is no row $row: ${ROWS[*]}" >&2 && exit 2; }
@@ -154,10 +155,11 @@ for row; do
       [ -d "$WORK/clones/test" ] || { clone test && prepare cargo test --workspace; }
       measure cargo test --workspace
       ;;
-    up | both)
+    up | both | all)
       clone up
       measure until_ready
-      [ "$row" = up ] || measure cargo test --workspace --no-fail-fast
+      [ "$row" != both ] || measure cargo test --no-fail-fast
+      [ "$row" != all ] || measure cargo test --workspace --no-fail-fast
       ;;
     release)
       clone release
