@@ -11,6 +11,7 @@ use coracle_base::Instant;
 use coracle_runtime::{ProbeAction, ProbeId, ProbeResult};
 use serde_json::Value;
 
+use crate::spec::env::EnvError;
 use crate::spec::pod_spec::non_empty;
 
 /// Why the handler of a probe or a lifecycle hook is invalid.
@@ -24,6 +25,8 @@ pub(crate) enum HandlerError {
     MissingInProbe { container: String },
     #[error("the hook has no known handler")]
     MissingInHook,
+    #[error(transparent)]
+    Expansion(#[from] EnvError),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

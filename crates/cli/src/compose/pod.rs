@@ -309,6 +309,7 @@ fn health_check(draft: &mut Draft<'_>) {
             return check.accept();
         }
     };
+    let command: Vec<String> = command.into_iter().map(escape_references).collect();
     let seconds = |own, of_image: &str| {
         let nanoseconds = inherited[of_image].as_u64();
         let inherited = nanoseconds.map(|count| count.div_ceil(1_000_000_000));

@@ -119,6 +119,11 @@ fn the_node_expands_no_dollar_sign() {
         container(&plan)["env"],
         json!([{"name": "A", "value": "$$$$"}])
     );
+    let plan = Home::new().web("healthcheck: {test: [CMD, echo, $(A)]}");
+    assert_eq!(
+        container(&plan)["readinessProbe"]["exec"]["command"],
+        json!(["echo", "$$(A)"])
+    );
 }
 
 #[test]

@@ -10,6 +10,8 @@ use super::{
 };
 
 use crate::probe::{self, HandlerError};
+use crate::spec::budget::Budget;
+use crate::spec::env::expand_with_literals;
 use crate::spec::pod_spec::Role;
 
 /// The minimum time that a container has to exit after its `preStop` hook.
@@ -187,7 +189,8 @@ impl Container {
             if !prober.is_due(now) {
                 continue;
             }
-            match prober.action.clone() {
+            let action = prober.action.clone();
+            match action.and_then(|action| expanded(action, &self.spec, pod)) {
                 Ok(action) => {
                     let timeout = prober.timeout;
                     let probe = context.probe(id.clone(), address, action, timeout);
@@ -602,4 +605,21 @@ impl Container {
             | Step::Terminated => {}
         }
     }
+}
+
+/// Expands the references in a probe's command. The result can be far larger than the spec, so it
+/// is not kept between probes.
+fn expanded(
+    mut action: ProbeAction,
+    spec: &Spec,
+    pod: &PodView,
+) -> Result<ProbeAction, HandlerError> {
+    // Most commands have no reference, and need not decode the spec of an idle pod.
+    if let ProbeAction::Exec { command } = &mut action
+        && command.iter().any(|word| word.contains('$'))
+    {
+        let budget = Budget::of_container(pod.containers().count());
+        *command = expand_with_literals(command, spec.fields(), &budget)?;
+    }
+    Ok(action)
 }

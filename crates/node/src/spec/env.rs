@@ -324,6 +324,23 @@ fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &V
     }
 }
 
+/// Expands a probe's command as the kubelet does, with each variable's `value` as it is written. A
+/// variable with `valueFrom` is therefore empty, and one from `envFrom` is unknown.
+pub(crate) fn expand_with_literals(
+    command: &[String],
+    container: Container<'_>,
+    budget: &Budget,
+) -> Result<Vec<String>, EnvError> {
+    let literals: BTreeMap<&str, &str> = container
+        .env()
+        .map(|variable| (variable.name(), variable.value()))
+        .collect();
+    command
+        .iter()
+        .map(|word| expand(word, budget, |name| literals.get(name).copied()))
+        .collect()
+}
+
 /// Replaces each `$(NAME)` with its value. `$$` is an escaped `$`, and unknown references are left
 /// as they are.
 fn expand<'a>(

@@ -16,8 +16,8 @@ use coracle_api::{
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_runtime::budget::Owner;
 use coracle_runtime::{
-    ContainerId, ContainerSpec, Footprint, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind,
-    Sandbox, StorageUsage, StoredImage, Usage, VolumeSource,
+    ContainerId, ContainerSpec, Footprint, ProbeAction, ProbeResult, RuntimeCommand, RuntimeEvent,
+    RuntimeKind, Sandbox, StorageUsage, StoredImage, Usage, VolumeSource,
 };
 use expect_test::Expect;
 use serde_json::{Value, json};
@@ -81,6 +81,7 @@ pub(super) struct Harness {
     heartbeats: usize,
     node_writes: usize,
     pod_writes: usize,
+    pub(super) last_probe: Option<ProbeAction>,
     probe_result: Option<ProbeResult>,
     volume_error: Option<String>,
     /// The requested sandboxes, in order.
@@ -182,6 +183,7 @@ impl Harness {
             heartbeats: 0,
             node_writes: 0,
             pod_writes: 0,
+            last_probe: None,
             probe_result: None,
             volume_error: None,
             sandboxes: Vec::new(),
@@ -691,6 +693,7 @@ impl Harness {
                 self.pull_owners.insert(*pull, owner.clone());
                 self.note(&format!("pull {image}"));
             }
+            RuntimeCommand::Probe { action, .. } => self.last_probe = Some(action.clone()),
             RuntimeCommand::CreateContainer(spec) => {
                 self.specs
                     .insert(spec.id.container.clone(), (**spec).clone());

@@ -1,6 +1,6 @@
 //! Tests for container ordering and probes.
 
-use coracle_runtime::ProbeResult;
+use coracle_runtime::{ProbeAction, ProbeResult};
 use expect_test::expect;
 use serde_json::json;
 
@@ -339,4 +339,37 @@ fn all_containers_of_a_pod_with_init_containers_wait_for_it_to_initialize() {
             "{list}"
         );
     }
+}
+
+#[test]
+fn a_command_probe_expands_literal_values() {
+    let mut h = Harness::new();
+    let mut pod = pod("web");
+    let container = &mut pod["spec"]["containers"][0];
+    container["env"] = json!([
+        {"name": "PORT", "value": "80"},
+        {"name": "URL", "value": "web:$(PORT)"},
+        {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
+    ]);
+    let written = ["-p$(PORT)", "$$(PORT)", "$(URL)", "$(POD)", "$(date)"];
+    container["readinessProbe"] = json!({"exec": {"command": written}});
+    h.apply(pod);
+    h.advance(secs(30));
+    let expanded = ["-p80", "$(PORT)", "web:$(PORT)", "", "$(date)"];
+    let command = expanded.map(str::to_owned).to_vec();
+    assert_eq!(h.last_probe, Some(ProbeAction::Exec { command }));
+}
+
+#[test]
+fn a_command_probe_that_expands_beyond_the_limit_does_not_run() {
+    let mut h = Harness::new();
+    let mut pod = pod("web");
+    let container = &mut pod["spec"]["containers"][0];
+    container["env"] = json!([{"name": "A", "value": "a".repeat(5_000)}]);
+    container["readinessProbe"] = json!({"exec": {"command": ["$(A)".repeat(1_000)]}});
+    h.apply(pod);
+    h.advance(secs(1));
+    assert_eq!(h.running(), 1);
+    assert!(h.last_probe.is_none());
+    assert_eq!(h.condition("web", "Ready"), "False");
 }
