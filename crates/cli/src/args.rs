@@ -306,6 +306,8 @@ pub(crate) enum ParseError {
     Ingress(String),
     #[error("expected a size such as 512Mi or 2Gi")]
     Size,
+    #[error("expected a positive number, which may end in m (thousandths), k, M or G")]
+    Amount,
     #[error("expected a number followed by s, m, h or d, such as 24h")]
     Duration,
     #[error("expected `auto` or a size such as 512Mi")]

@@ -77,6 +77,10 @@ const EXAMPLES: &[(&str, &str)] = &[
         "Serve a host name, and keep files",
     ),
     ("run migrate.wasm --job --secret db", "Run a program once"),
+    (
+        "run task.wasm --job --fuel 1G",
+        "Stop it after a billion instructions",
+    ),
     ("dev", "Run a Cargo project or a Spin application"),
     ("dev --build make --file out.wasm", "Run any other project"),
     ("list -A", "List the workloads of all namespaces"),

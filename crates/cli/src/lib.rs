@@ -28,7 +28,8 @@ pub(crate) mod progress;
 pub(crate) mod server_file;
 pub(crate) mod terminal;
 
-/// The images built into the binary, by name: two releases of the example service.
+/// The images built into the binary, by name: two releases of the example service, and a program
+/// that only a limit stops.
 pub const BUILTIN_IMAGES: &[(&str, &[u8])] = &[
     (
         "coracle.dev/examples/web:v1",
@@ -37,6 +38,10 @@ pub const BUILTIN_IMAGES: &[(&str, &[u8])] = &[
     (
         "coracle.dev/examples/web:v2",
         include_bytes!(concat!(env!("OUT_DIR"), "/web-v2.wasm")),
+    ),
+    (
+        "coracle.dev/examples/runaway:v1",
+        include_bytes!("../images/runaway.wat"),
     ),
 ];
 

@@ -16,6 +16,7 @@ use crate::tests;
 tests! {
     a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images: [],
     a_job_prints_its_output_returns_its_exit_code_and_keeps_its_volume: [],
+    fuel_and_memory_each_stop_the_runaway_example: [],
     a_job_says_how_much_of_its_output_is_missing: [],
     a_job_runs_even_if_another_run_removes_its_image: [Kubectl],
     dev_serves_each_build_and_keeps_the_last_one_that_worked: [],
@@ -162,6 +163,24 @@ fn a_job_prints_its_output_returns_its_exit_code_and_keeps_its_volume() {
             .fails()
             .contains("persistentvolumeclaim/task")
     );
+}
+
+fn fuel_and_memory_each_stop_the_runaway_example() {
+    let cluster = Cluster::up();
+    let run = |options: &str| {
+        let line = format!("run coracle.dev/examples/runaway:v1 --job {options}");
+        coracle(&cluster, &line)
+    };
+    let stopped = run("--fuel 100M").fails();
+    assert!(stopped.contains("terminated: FuelExhausted."), "{stopped}");
+    let stopped = run("--memory 16Mi").fails();
+    assert!(stopped.contains("terminated: OOMKilled."), "{stopped}");
+
+    let manifest = run("--cpu 500m --fuel 1G --memory 16Mi -o yaml").ok();
+    for limit in ["cpu: 500m", "coracle.dev/fuel: 1G", "memory: 16Mi"] {
+        assert!(manifest.replace('"', "").contains(limit), "{manifest}");
+    }
+    assert!(run("--cpu 0").fails().contains("a positive number"));
 }
 
 fn a_job_says_how_much_of_its_output_is_missing() {

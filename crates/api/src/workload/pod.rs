@@ -52,6 +52,10 @@ pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
 /// Resources with this prefix are settings of a pod's runtime, so a node never runs out of them.
 pub const RUNTIME_RESOURCE_PREFIX: &str = "coracle.dev/";
+/// The resource that limits the instructions of a container's whole lifetime.
+pub const FUEL: &str = "coracle.dev/fuel";
+/// The resource that limits a container's instructions per second.
+pub const FUEL_PER_SECOND: &str = "coracle.dev/fuel-per-second";
 
 /// Escapes a word of a container's command or the value of a variable, in which a node would expand
 /// `$(NAME)` and `$$`.

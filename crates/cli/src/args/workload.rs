@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use coracle_api::Quantity;
 
 use super::{ClusterSelector, NamespaceOption, Output, ParseError, bytes};
 
@@ -80,6 +81,12 @@ pub(crate) struct WorkloadOptions {
     /// The memory limit of each pod, such as 128Mi
     #[arg(long, value_name = "SIZE", value_parser = size)]
     pub(crate) memory: Option<String>,
+    /// The CPU limit of each pod, such as 0.5 or 500m
+    #[arg(long, value_name = "CORES", value_parser = amount)]
+    pub(crate) cpu: Option<String>,
+    /// Stop a WebAssembly program after this many instructions in total, such as 500M or 10G
+    #[arg(long, value_name = "COUNT", value_parser = amount)]
+    pub(crate) fuel: Option<String>,
     /// Call this export of an HTTP component once in each pod, and start every request from the
     /// memory that it leaves
     #[arg(long, value_name = "FUNCTION")]
@@ -126,4 +133,12 @@ fn variable(text: &str) -> Result<Variable, ParseError> {
 /// Checks a size, and keeps it as the user wrote it.
 fn size(text: &str) -> Result<String, ParseError> {
     bytes(text).map(|_| text.to_owned())
+}
+
+/// Checks that a quantity is positive, and keeps it as the user wrote it.
+fn amount(text: &str) -> Result<String, ParseError> {
+    match text.parse::<Quantity>() {
+        Ok(amount) if amount.units() > 0 => Ok(text.to_owned()),
+        _ => Err(ParseError::Amount),
+    }
 }

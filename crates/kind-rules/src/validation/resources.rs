@@ -130,7 +130,13 @@ pub(crate) fn check_resource_name(name: &str, path: &FieldPath, causes: &mut Cau
 /// Checks the name of a resource that a container may ask for.
 pub(crate) fn check_name(name: &str, path: &FieldPath, causes: &mut Causes) {
     check_resource_name(name, path, causes);
-    if name.contains('/') {
+    if name.starts_with(pod::RUNTIME_RESOURCE_PREFIX) {
+        // The scheduler ignores these, so a misspelled one would silently mean no limit.
+        let known = [pod::FUEL, pod::FUEL_PER_SECOND];
+        if !known.contains(&name) {
+            causes.not_supported(path, name, &known);
+        }
+    } else if name.contains('/') {
         if !is_native(name) && !is_extended(name) {
             causes.invalid(path, name, "doesn't follow extended resource name standard");
         }
@@ -280,6 +286,16 @@ mod tests {
         assert_eq!(
             errors(&json!({"limits": {"hugepages-2Mi": "2Mi"}})),
             ["resources: Forbidden: HugePages require cpu or memory"]
+        );
+    }
+
+    #[test]
+    fn a_misspelled_resource_of_coracle_is_refused_with_the_right_names() {
+        assert_eq!(
+            errors(&json!({"limits": {"coracle.dev/feul": "1M", "example.com/feul": "1"}})),
+            [
+                r#"resources.limits[coracle.dev/feul]: Unsupported value: "coracle.dev/feul": supported values: "coracle.dev/fuel", "coracle.dev/fuel-per-second""#
+            ]
         );
     }
 }

@@ -4,6 +4,7 @@
 
 use coracle_api::Quantity;
 use coracle_api::typed::{ResourceList, ResourceRequirements};
+use coracle_api::workload::pod::{FUEL, FUEL_PER_SECOND};
 use coracle_runtime::{Limits, SharedLimits};
 
 use serde_json::Value;
@@ -62,11 +63,8 @@ impl Size {
                 .or_else(|| share("cpu"))
                 .or(cpu_millis)
                 .unwrap_or(0),
-            fuel: number(ResourceRequirements(&self.own).limits(), "coracle.dev/fuel"),
-            fuel_per_second: number(
-                ResourceRequirements(&self.own).limits(),
-                "coracle.dev/fuel-per-second",
-            ),
+            fuel: number(ResourceRequirements(&self.own).limits(), FUEL),
+            fuel_per_second: number(ResourceRequirements(&self.own).limits(), FUEL_PER_SECOND),
             oom_score_adjust: security::oom_score_adjust(
                 pod,
                 memory_request,

@@ -1,7 +1,7 @@
 //! Builds a program's objects from the command line's options.
 
 use coracle_api::annotations::initialize::INITIALIZE;
-use coracle_api::workload::pod::escape_references;
+use coracle_api::workload::pod::{FUEL, escape_references};
 use serde_json::{Value, json};
 
 use super::images::is_in;
@@ -173,7 +173,13 @@ impl Workload<'_> {
             }
         }
         if let Some(memory) = &options.memory {
-            container["resources"] = json!({"limits": {"memory": memory}});
+            container["resources"]["limits"]["memory"] = json!(memory);
+        }
+        if let Some(cpu) = &options.cpu {
+            container["resources"]["limits"]["cpu"] = json!(cpu);
+        }
+        if let Some(fuel) = &options.fuel {
+            container["resources"]["limits"][FUEL] = json!(fuel);
         }
         let arguments: Vec<_> = options
             .arguments

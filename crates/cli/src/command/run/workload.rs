@@ -275,6 +275,9 @@ impl<'a> Workload<'a> {
 
     /// Takes from an image the port and the volumes that the user has not named.
     pub(super) async fn adapt_to(&mut self, image: &LocalImage) -> Result<()> {
+        if self.options.fuel.is_some() {
+            bail!("--fuel applies only to WebAssembly; limit a container with --cpu");
+        }
         if self.options.port.is_none() && !self.options.no_service {
             self.port = main_port(&image.exposed_ports())?;
         }
