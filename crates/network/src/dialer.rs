@@ -528,7 +528,8 @@ async fn builtin_service(
     {
         return Some(api_server(plane).await);
     }
-    (to.port == dns::PORT && to.service == dns::service()).then(|| Ok(dns::connect(plane)))
+    let is_dns = to.port == dns::PORT && to.service == dns::service();
+    is_dns.then(|| Ok(dns::connect(plane, lookups::owner_of(plane, &to.from))))
 }
 
 /// The endpoints that one client tries.

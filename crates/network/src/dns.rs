@@ -49,7 +49,10 @@ pub fn address(view: &coracle_store::View) -> Option<IpAddr> {
 ///
 /// Guests that resolve names through WASI never get here, because the Dialer answers them.
 #[cfg(not(feature = "daemon"))]
-pub(crate) fn connect(_plane: &std::sync::Arc<crate::DataPlane>) -> coracle_runtime::ByteStream {
+pub(crate) fn connect(
+    _plane: &std::sync::Arc<crate::DataPlane>,
+    _client: coracle_runtime::budget::Owner,
+) -> coracle_runtime::ByteStream {
     use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
     tracing::warn!("a pod sent a DNS query, but Coracle was built without the feature `daemon`");

@@ -47,7 +47,8 @@ async fn dial_endpoint(
 ) -> Result<(ByteStream, Option<Endpoint>), OpenError> {
     // DNS over TCP uses the same length prefix as these datagrams.
     if to.service == dns::service() && to.port == dns::PORT {
-        return Ok((dns::connect(plane), None));
+        let client = super::lookups::owner_of(plane, &to.from);
+        return Ok((dns::connect(plane, client), None));
     }
     let open = count(plane, to);
     let (candidates, _) = candidates(plane, &mut Hold::new(plane, &to.service), to).await?;

@@ -43,7 +43,7 @@ pub(crate) fn owner_at(plane: &DataPlane, address: IpAddr) -> Owner {
     owner_of(plane, &pod.map_or(End::Node, |(_, uid)| End::Pod(uid)))
 }
 
-fn owner_of(plane: &DataPlane, client: &End) -> Owner {
+pub(super) fn owner_of(plane: &DataPlane, client: &End) -> Owner {
     let view = plane.view();
     if let End::Pod(uid) = client
         && let Some(pod) = view.by_uid(uid)

@@ -122,10 +122,10 @@ fn answer_locally(
 }
 
 /// An in-process connection to the DNS server, for a pod that dials its Service.
-pub(crate) fn connect(plane: &Arc<DataPlane>) -> ByteStream {
+pub(crate) fn connect(plane: &Arc<DataPlane>, client: Owner) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(64 << 10);
     let plane = Arc::clone(plane);
-    crate::task::spawn(async move { serve_stream(&plane, ours).await });
+    crate::task::spawn(async move { serve_stream(&plane, ours, &client).await });
     Box::pin(theirs.compat())
 }
 

@@ -128,26 +128,23 @@ pub(crate) async fn serve_datagrams(
     }
 }
 
-/// All clients over TCP share one owner, so together they leave room for those over UDP.
-fn tcp_owner() -> Owner {
-    Owner::new("listener", "", "dns")
-}
-
 async fn serve_connections(
     plane: Arc<DataPlane>,
     listener: TcpListener,
     closed: CancellationToken,
 ) {
-    let serve = |stream, _| {
+    let serve = |stream, from: SocketAddr| {
+        let client = owner_at(&plane, from.ip());
         let plane = Arc::clone(&plane);
         let closed = closed.clone();
         async move {
             _ = closed
-                .run_until_cancelled(serve_stream(&plane, stream))
+                .run_until_cancelled(serve_stream(&plane, stream, &client))
                 .await;
         }
     };
-    accept::connections(&listener, CONNECTIONS_MAX, tcp_owner(), &closed, serve).await;
+    let owner = Owner::new("listener", "", "dns");
+    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
 }
 
 /// Answers the queries on one connection until it closes. Each message has a two-byte length
@@ -155,9 +152,10 @@ async fn serve_connections(
 pub(crate) async fn serve_stream(
     plane: &DataPlane,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    client: &Owner,
 ) {
     for _ in 0..QUERIES_PER_CONNECTION {
-        let one = tokio::time::timeout(IDLE_TIMEOUT, serve_one(plane, &mut stream)).await;
+        let one = tokio::time::timeout(IDLE_TIMEOUT, serve_one(plane, &mut stream, client)).await;
         if !matches!(one, Ok(Ok(()))) {
             return;
         }
@@ -167,6 +165,7 @@ pub(crate) async fn serve_stream(
 async fn serve_one(
     plane: &DataPlane,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    client: &Owner,
 ) -> io::Result<()> {
     let length = usize::from(stream.read_u16().await?);
     if length > QUERY_BYTES_MAX {
@@ -174,7 +173,7 @@ async fn serve_one(
     }
     let mut packet = vec![0; length];
     stream.read_exact(&mut packet).await?;
-    let reply = answer(plane, &packet, Transport::Tcp, &tcp_owner())
+    let reply = answer(plane, &packet, Transport::Tcp, client)
         .await
         .ok_or_else(|| invalid("the message is not a DNS query"))?;
     let length = u16::try_from(reply.len()).map_err(|_| invalid("the answer is too long"))?;

@@ -213,9 +213,16 @@ mod tests {
     use hickory_proto::op::{MessageType, OpCode};
     use hickory_proto::rr::rdata::A;
     use hickory_proto::rr::{RData, Record};
+    use serde_json::json;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::UdpSocket;
+    use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
     use super::*;
+    use crate::dialer::tests::World;
+    use crate::dialer::{End, ServicePort, dial_service};
+    use crate::testing::{plane, view_of};
+    use crate::{DataPlane, dns};
 
     /// A resolver that knows one name and is silent about all others.
     async fn resolver_of_one(name: Name) -> SocketAddr {
@@ -291,5 +298,39 @@ mod tests {
         for asking in hanging {
             asking.abort();
         }
+    }
+
+    /// Sends a pod's query to the DNS Service, and returns the number of answers.
+    async fn ask_over_tcp(plane: Arc<DataPlane>, pod: &str, name: Name) -> usize {
+        let mut service = ServicePort::for_api_server(dns::service(), dns::PORT);
+        service.from = End::Pod(pod.into());
+        let mut stream = dial_service(&plane, service).await.unwrap().compat();
+        let mut query = Message::new(1, MessageType::Query, OpCode::Query);
+        query.add_query(Query::query(name, RecordType::A));
+        let query = query.to_vec().unwrap();
+        stream.write_u16(query.len() as u16).await.unwrap();
+        stream.write_all(&query).await.unwrap();
+        let mut reply = vec![0; stream.read_u16().await.unwrap().into()];
+        stream.read_exact(&mut reply).await.unwrap();
+        Message::from_vec(&reply).unwrap().answers.len()
+    }
+
+    #[tokio::test]
+    async fn a_namespace_that_floods_over_tcp_leaves_room_for_another() {
+        let pod = |name| json!({"kind": "Pod", "metadata": {"namespace": name, "name": "web", "uid": name}});
+        let mut plane = plane(view_of(&[pod("lab"), pod("shop")]), World::default(), None);
+        let known = Name::from_str("known.example.").unwrap();
+        let upstream = &mut Arc::get_mut(&mut plane).unwrap().upstream;
+        upstream.given = vec![resolver_of_one(known.clone()).await];
+        upstream.permits.set_limit(4);
+
+        let flood = (0..4).map(|number| {
+            let silent = Name::from_str(&format!("silent-{number}.example.")).unwrap();
+            tokio::spawn(ask_over_tcp(Arc::clone(&plane), "lab", silent))
+        });
+        // The query beyond the namespace's share fails at once.
+        let (refused, ..) = futures_util::future::select_all(flood).await;
+        assert_eq!(refused.unwrap(), 0);
+        assert_eq!(ask_over_tcp(plane, "shop", known).await, 1);
     }
 }

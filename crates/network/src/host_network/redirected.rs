@@ -234,7 +234,7 @@ async fn dial(plane: &Arc<DataPlane>, from: IpAddr, to: SocketAddr) -> Option<By
     let dialed = if !may_enter(plane, to.ip()) {
         Err(OpenError::other("the address is outside the cluster"))
     } else if is_dns(plane, to) {
-        Ok(dns::connect(plane))
+        Ok(dns::connect(plane, dialer::owner_at(plane, from)))
     } else {
         dialer::dial_resolved(plane, &dialer::resolved(plane, from, to, Protocol::Tcp)).await
     };
