@@ -49,6 +49,10 @@ pub use self::virtual_time::VirtualTime;
 const RUNNING_MAX: u64 = 256;
 const CLIENT_RUNNING_MAX: u64 = 64;
 const THREADS: Resource = Resource::counted("SQL threads").with_owner_max(CLIENT_RUNNING_MAX);
+/// The maximum number of databases with a request in progress in one process. Each has threads of
+/// its own, for its writer and its confirmations.
+const BUSY_DATABASES_MAX: u64 = 256;
+const BUSY_DATABASES: Resource = Resource::counted("busy databases");
 /// The maximum number of sessions of one client in one process.
 const CLIENT_SESSIONS_MAX: usize = 256;
 /// A session is kept for reuse only while its client has at most this many, and uses at most one
@@ -80,6 +84,7 @@ pub(crate) struct Client {
     cpu: Arc<CpuLimit>,
     owner: Owner,
     threads: budget::Budget,
+    busy_databases: budget::Budget,
 }
 
 /// Whom a client's work is charged to, and how much it may use.
@@ -141,6 +146,7 @@ impl OpenDatabases {
                 cpu: Arc::default(),
                 owner: account.owner.clone(),
                 threads: budgets.of(THREADS, RUNNING_MAX),
+                busy_databases: budgets.of(BUSY_DATABASES, BUSY_DATABASES_MAX),
             });
             clients.retain(|_, client| client.strong_count() > 0);
             clients.insert(name.to_owned(), Arc::downgrade(&client));
@@ -157,6 +163,19 @@ impl Client {
     /// Waits until the client may use another thread.
     pub(crate) async fn thread(&self) -> Result<Guard, TakeError> {
         self.threads.take(&self.owner, 1).await
+    }
+
+    /// Waits until a database may use its own threads. All of its requests share one slot.
+    async fn slot_of(&self, database: &Database) -> Result<Arc<Guard>, TakeError> {
+        if let Some(shared) = database.slot.lock().upgrade() {
+            return Ok(shared);
+        }
+        let taken = self.busy_databases.take(&self.owner, 1).await?;
+        let mut slot = database.slot.lock();
+        // Another request may have got one meanwhile.
+        let shared = slot.upgrade().unwrap_or_else(|| Arc::new(taken));
+        *slot = Arc::downgrade(&shared);
+        Ok(shared)
     }
 
     /// Returns a token for one session. It is also canceled when the node recalls the client's

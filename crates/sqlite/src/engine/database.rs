@@ -1,9 +1,10 @@
 //! One database on a mounted volume: its setup, its queue of writers, and the size of its WAL.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coracle_runtime::budget::Guard;
 use coracle_volume::{FileSystem, Usage};
 use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
@@ -46,6 +47,8 @@ pub(crate) struct Database {
     /// granted in the order of arrival.
     pub(super) writers: Arc<Queue>,
     pub(super) confirmations: Arc<Confirmations>,
+    /// Its slot among the busy databases, which the requests in progress hold.
+    pub(super) slot: Mutex<Weak<Guard>>,
     /// Has one permit, because all imports use the same file.
     pub(super) importers: Arc<Semaphore>,
     /// Held while a connection checks or sets the journal mode.
@@ -61,6 +64,7 @@ impl Database {
             confirmations: Arc::new(Confirmations::new(Arc::clone(&files))),
             files,
             writers: Arc::default(),
+            slot: Mutex::default(),
             importers: Arc::new(Semaphore::new(1)),
             setup: Mutex::default(),
             wal_stuck_at: AtomicU64::new(0),

@@ -84,6 +84,10 @@ impl SessionHandle {
     }
 
     async fn run_steps(&mut self, request: Request) -> Reply {
+        let _slot = match self.client.slot_of(&self.database).await {
+            Ok(slot) => slot,
+            Err(error) => return Reply::Ended(error.to_string()),
+        };
         self.session().begin(request);
         loop {
             let need = self.session().need();

@@ -8,6 +8,14 @@ use std::sync::LazyLock;
 use coracle_os::thread::lower_priority;
 use tokio::runtime::{Builder, Handle, Runtime};
 
+use super::{BUSY_DATABASES_MAX, RUNNING_MAX};
+
+/// A database's writer, and its two lanes of confirmations.
+const THREADS_PER_DATABASE: u64 = 3;
+/// There is a thread for every slot of the budgets, so work that has a slot never waits for another
+/// namespace.
+const POOL_SIZE: u64 = RUNNING_MAX + THREADS_PER_DATABASE * BUSY_DATABASES_MAX;
+
 /// The niceness of the threads, relative to the process. A thread gets about a tenth of the CPU
 /// share of an ordinary one.
 pub(super) const NICENESS: i32 = 10;
@@ -15,6 +23,7 @@ pub(super) const NICENESS: i32 = 10;
 /// The threads start on demand, and exit after a few idle seconds.
 static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     Builder::new_current_thread()
+        .max_blocking_threads(POOL_SIZE as usize)
         .thread_name("coracle-sql")
         .on_thread_start(|| lower_priority(NICENESS))
         .build()

@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use coracle_base::{Rng, Timestamp};
+use coracle_runtime::budget::Ledger as _;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -422,4 +423,28 @@ fn under_virtual_time_the_seed_decides_the_order_of_concurrent_commits() {
     }
     assert_eq!(order(100), order(100));
     assert_ne!(order(100), order(200));
+}
+
+#[test]
+fn a_namespace_with_many_busy_databases_leaves_room_for_another() {
+    let mut busy = Replicating::new();
+    let slots = busy.node.client("pod").busy_databases.clone();
+    // A namespace's share is now one database, with any number of requests.
+    slots.set_limit(2);
+    let mut second = busy.run_until_waiting(busy.node.open(), insert(1));
+    let another_database = || Node {
+        budgets: busy.node.budgets.clone(),
+        ..Node::new()
+    };
+    let mut excess = Pending::start(another_database().open(), statement(TABLE));
+    assert_eq!(slots.report().waiting, 1);
+
+    let other = another_database().try_open("other", &Settings::new(), CancellationToken::new());
+    assert_eq!(run(&mut other.unwrap(), TABLE), "");
+
+    busy.decide(Ok(()));
+    busy.first.reply();
+    busy.decide(Ok(()));
+    second.reply();
+    assert_eq!(text(excess.reply()), "");
 }
