@@ -86,6 +86,8 @@ async fn counted() {
             .start()
             .await
             .unwrap();
+        let has_guest_threads = threads().iter().any(|name| name == "coracle-guest");
+        assert!(!has_guest_threads, "they start with the first command");
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "spins"},
             "spec": {"containers": [{"name": "main", "image": "example.com/spins:1"}]},

@@ -1,6 +1,7 @@
 //! Schedules guests on the CPU: time slices, priorities, accounting and the threads that run them.
 
 pub(crate) mod account;
+pub(crate) mod lazy_pool;
 pub(crate) mod meter;
 pub(crate) mod placement;
 pub(crate) mod priority;

@@ -36,6 +36,7 @@ use crate::compiler::binary::code_size;
 use crate::compiler::engine::Engines;
 use crate::compiler::{Compiler, LARGE};
 use crate::container::termination::TerminationRequest;
+use crate::cpu::lazy_pool::LazyPool;
 use crate::cpu::placement::{Inline, Spawner};
 use crate::cpu::shutdown;
 use crate::cpu::slices::{Slicing, Ticker, WITH_FILES_MAX};
@@ -88,8 +89,8 @@ const IMAGE_COPIES: Resource = Resource::bytes("unpacked images");
 pub struct WasmRuntime {
     shared: Arc<Shared>,
     pods: Pods,
-    /// The runtime's thread pools for I/O, services and other guests. `None` if it runs inline.
-    threads: Option<[tokio::runtime::Runtime; 3]>,
+    /// The runtime's thread pools for I/O and services. `None` if it runs inline.
+    threads: Option<[tokio::runtime::Runtime; 2]>,
     _inline_guard: Option<InlineGuard>,
     /// The temporary state directory, if any. It is owned here so that it is deleted with the
     /// runtime, not with the last task that uses it.
@@ -193,14 +194,19 @@ impl WasmRuntime {
             None => Some(threads(options.guest_threads).map_err(Error::Threads)?),
             Some(_) => None,
         };
-        let [io, services, guests] = if let Some(threads) = &threads {
+        let [io, services] = if let Some(threads) = &threads {
             threads
                 .each_ref()
                 .map(|threads| Spawner::on(threads.handle()))
         } else {
             let beside = Spawner::beside(current_runtime()?);
-            [beside.clone(), beside.clone(), beside]
+            [beside.clone(), beside]
         };
+        // Other guests get a pool of their own, so that a service's clients do not wait for them.
+        let guests = threads
+            .is_some()
+            .then(|| guest_pool("coracle-guest", options.guest_threads));
+        let guests = LazyPool::new(guests, services.clone());
         #[cfg(feature = "diagnostics")]
         let core_dumps = match &inline {
             None => scratch_dir("coredumps")?
@@ -521,25 +527,25 @@ fn create_state_dir(dir: Option<&Path>) -> Result<Option<tempfile::TempDir>, Err
     }
 }
 
-/// Separate thread pools for IO, services and other guests, so that a service's clients do not wait
-/// for other guests.
-fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 3]> {
+/// Starts the thread pools for IO and for services.
+fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 2]> {
     let io = Builder::new_multi_thread()
         .worker_threads(IO_THREADS)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_name("coracle-wasm")
         .enable_all()
         .build()?;
-    let guests = |name: &str| {
-        Builder::new_multi_thread()
-            .worker_threads(guest_threads.max(1))
-            // A guest with files has its own thread.
-            .max_blocking_threads(WITH_FILES_MAX + BLOCKING_THREADS_MAX)
-            .thread_name(name)
-            .enable_all()
-            .build()
-    };
-    Ok([io, guests("coracle-service")?, guests("coracle-guest")?])
+    Ok([io, guest_pool("coracle-service", guest_threads).build()?])
+}
+
+fn guest_pool(name: &str, threads: usize) -> Builder {
+    let mut pool = Builder::new_multi_thread();
+    pool.worker_threads(threads.max(1))
+        // A guest with files has its own thread.
+        .max_blocking_threads(WITH_FILES_MAX + BLOCKING_THREADS_MAX)
+        .thread_name(name)
+        .enable_all();
+    pool
 }
 
 impl Runtime for WasmRuntime {
@@ -716,12 +722,10 @@ impl Drop for WasmRuntime {
         self.halt();
         self.shared.slicing.close();
         // Dropping a tokio runtime normally waits for its threads, and panics in an async context.
-        if let Some([io, services, guests]) = self.threads.take() {
-            shutdown::after_guests(
-                [guests, services],
-                self.shared.slicing.clone(),
-                shutdown::TIMEOUT,
-            );
+        if let Some([io, services]) = self.threads.take() {
+            let mut pools = vec![services];
+            pools.extend(self.shared.guests.take());
+            shutdown::after_guests(pools, self.shared.slicing.clone(), shutdown::TIMEOUT);
             io.shutdown_background();
         }
         if let Some(Err(error)) = self.temporary.take().map(tempfile::TempDir::close) {

@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 pub(crate) use self::imports::Imports;
 use crate::compiler::Compiler;
 use crate::container::Container;
+use crate::cpu::lazy_pool::LazyPool;
 use crate::cpu::placement::{Inline, Spawner};
 use crate::cpu::slices::Slicing;
 use crate::memory::NodeMemory;
@@ -50,7 +51,7 @@ pub(crate) struct Shared {
     /// Threads that run services: their connections and instances.
     pub(crate) services: Spawner,
     /// Threads that run other guests and nothing else.
-    pub(crate) guests: Spawner,
+    pub(crate) guests: LazyPool,
     /// Threads for everything else: commands, connections, probes, compiling.
     pub(crate) io: Spawner,
     pub(crate) instances: Budget,

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Shuts down the pools in the background once no guest is in a slice. The caller must have closed
 /// `slicing`, so that no new slice begins.
-pub(crate) fn after_guests(pools: [Runtime; 2], slicing: Slicing, time_limit: Duration) {
+pub(crate) fn after_guests(pools: Vec<Runtime>, slicing: Slicing, time_limit: Duration) {
     let handle = pools[0].handle().clone();
     handle.spawn(async move {
         let quiet = async {
@@ -51,7 +51,7 @@ mod tests {
     async fn a_spinning_guest_has_its_timers_until_its_last_slice_ends() {
         let long = Duration::from_hours(1);
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
-        let pools = [Runtime::new().unwrap(), Runtime::new().unwrap()];
+        let pools = vec![Runtime::new().unwrap(), Runtime::new().unwrap()];
         let handle = pools[0].handle().clone();
         let (sender, receiver) = mpsc::channel();
         let (allows, allowed) = mpsc::channel::<()>();
