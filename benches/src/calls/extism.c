@@ -1,6 +1,7 @@
 // Calls an Extism plugin with 1 KiB, and prints the CPU time per call in microseconds.
 //
 //   extism-host reused|new CALLS PLUGIN
+//   extism-host idle CALLS PLUGIN   instead prints a line, and waits until its input closes
 //   extism-host version
 //
 // Extism's calls are synchronous, so they run one at a time. The plugin gets no WASI and no limits.
@@ -52,7 +53,7 @@ static Compiled *compile(const char *path) {
     return compiled;
 }
 
-static void echo_in_new_instance(const Compiled *compiled, int calls) {
+static Plugin *echo_in_new_instance(const Compiled *compiled, int calls) {
     char *error = NULL;
     Plugin *plugin = extism_plugin_new_from_compiled(compiled, &error);
     if (!plugin) fail(error);
@@ -63,7 +64,7 @@ static void echo_in_new_instance(const Compiled *compiled, int calls) {
             memcmp(extism_plugin_output_data(plugin), kibibyte, sizeof kibibyte) != 0)
             fail("the output differs from the input");
     }
-    extism_plugin_free(plugin);
+    return plugin;
 }
 
 int main(int count, char **arguments) {
@@ -71,18 +72,26 @@ int main(int count, char **arguments) {
         puts(extism_version());
         return 0;
     }
-    if (count != 4) fail("usage: extism-host reused|new CALLS PLUGIN");
+    if (count != 4) fail("usage: extism-host reused|new|idle CALLS PLUGIN");
     int calls = atoi(arguments[2]);
     Compiled *compiled = compile(arguments[3]);
     memset(kibibyte, 7, sizeof kibibyte);
+    if (strcmp(arguments[1], "idle") == 0) {
+        echo_in_new_instance(compiled, calls);
+        puts("answered");
+        fflush(stdout);
+        getchar();
+        return 0;
+    }
     // The first call pays for one-time setup.
-    echo_in_new_instance(compiled, 1);
+    extism_plugin_free(echo_in_new_instance(compiled, 1));
 
     double start = cpu_micros();
     if (strcmp(arguments[1], "reused") == 0) {
-        echo_in_new_instance(compiled, calls);
+        extism_plugin_free(echo_in_new_instance(compiled, calls));
     } else {
-        for (int call = 0; call < calls; call++) echo_in_new_instance(compiled, 1);
+        for (int call = 0; call < calls; call++)
+            extism_plugin_free(echo_in_new_instance(compiled, 1));
     }
     printf("%f\n", (cpu_micros() - start) / calls);
     return 0;
