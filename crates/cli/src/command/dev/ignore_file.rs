@@ -1,12 +1,12 @@
 //! The patterns of `.gitignore`, `.dockerignore` and Spin's manifests.
-//!
-//! Backslash escapes are not supported. Such a rule matches nothing, so its files stay watched.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use glob::{MatchOptions, Pattern};
+use ignore::Match;
+use ignore::gitignore::Gitignore;
 
 /// A path that may end with wildcards.
 #[derive(Clone, Debug)]
@@ -55,26 +55,35 @@ impl Glob {
     }
 }
 
+/// A line of `.dockerignore`. One with a backslash escape matches nothing.
 #[derive(Debug)]
 pub(super) struct Rule {
     files: Glob,
     is_exception: bool,
-    is_for_directories: bool,
 }
 
 /// The rules that apply in a directory. The last one that matches decides.
 #[derive(Clone, Debug)]
 pub(super) enum Rules {
     None,
-    Git(Vec<Arc<Rule>>),
-    Docker(Vec<Arc<Rule>>),
+    Git(Vec<Arc<Gitignore>>),
+    Docker(Arc<[Rule]>),
 }
 
 impl Rules {
     pub(super) fn of_docker(file: &Path, context: &Path) -> Self {
-        Self::Docker(read(file, |pattern| {
-            Glob::new(context, pattern.trim_start_matches('/').as_ref())
-        }))
+        let text = fs::read_to_string(file).unwrap_or_default();
+        let mut rules = Vec::new();
+        for line in text.lines().map(str::trim) {
+            let pattern = line.strip_prefix('!').unwrap_or(line).trim_matches('/');
+            if !pattern.is_empty() && !line.starts_with('#') {
+                rules.push(Rule {
+                    files: Glob::new(context, pattern.as_ref()),
+                    is_exception: line.starts_with('!'),
+                });
+            }
+        }
+        Self::Docker(rules.into())
     }
 
     /// Returns the rules of a path's parents, up to its repository or else the project's directory.
@@ -100,22 +109,16 @@ impl Rules {
 
     /// Adds a directory's own rules.
     pub(super) fn enter(&mut self, directory: &Path) {
-        let Self::Git(rules) = self else { return };
-        rules.extend(read(&directory.join(".gitignore"), |pattern| {
-            if pattern.contains('/') {
-                Glob::new(directory, pattern.trim_start_matches('/').as_ref())
-            } else {
-                Glob::new(directory, &Path::new("**").join(pattern))
-            }
-        }));
+        let Self::Git(files) = self else { return };
+        // As in Git, a malformed line does not affect the others.
+        let (file, _malformed) = Gitignore::new(directory.join(".gitignore"));
+        files.push(Arc::new(file));
     }
 
     pub(super) fn excludes_file(&self, path: &Path) -> bool {
         match self {
             Self::None => false,
-            Self::Git(rules) => excludes(rules, |rule| {
-                !rule.is_for_directories && rule.files.matches(path)
-            }),
+            Self::Git(files) => git_excludes(files, |file| file.matched(path, false).map(drop)),
             Self::Docker(rules) => excludes(rules, |rule| rule.files.covers(path)),
         }
     }
@@ -123,7 +126,7 @@ impl Rules {
     pub(super) fn excludes_directory(&self, path: &Path) -> bool {
         match self {
             Self::None => false,
-            Self::Git(rules) => excludes(rules, |rule| rule.files.matches(path)),
+            Self::Git(files) => git_excludes(files, |file| file.matched(path, true).map(drop)),
             // Unlike Git, Docker allows exceptions inside an excluded directory.
             Self::Docker(rules) => excludes(rules, |rule| {
                 let base = &rule.files.base;
@@ -134,23 +137,13 @@ impl Rules {
     }
 }
 
-fn excludes(rules: &[Arc<Rule>], applies: impl Fn(&Rule) -> bool) -> bool {
+fn excludes(rules: &[Rule], applies: impl Fn(&Rule) -> bool) -> bool {
     let last = rules.iter().rfind(|rule| applies(rule));
     last.is_some_and(|rule| !rule.is_exception)
 }
 
-fn read(file: &Path, parse: impl Fn(&str) -> Glob) -> Vec<Arc<Rule>> {
-    let text = fs::read_to_string(file).unwrap_or_default();
-    let mut rules = Vec::new();
-    for line in text.lines().map(str::trim) {
-        let pattern = line.strip_prefix('!').unwrap_or(line).trim_end_matches('/');
-        if !pattern.is_empty() && !line.starts_with('#') {
-            rules.push(Arc::new(Rule {
-                files: parse(pattern),
-                is_exception: line.starts_with('!'),
-                is_for_directories: line.ends_with('/'),
-            }));
-        }
-    }
-    rules
+fn git_excludes(files: &[Arc<Gitignore>], decide: impl Fn(&Gitignore) -> Match<()>) -> bool {
+    let mut decisions = files.iter().map(|file| decide(file));
+    let innermost = decisions.rfind(|decision| !decision.is_none());
+    innermost.is_some_and(|decision| decision.is_ignore())
 }

@@ -355,6 +355,15 @@ mod tests {
     }
 
     #[test]
+    fn a_backslash_escapes_a_character_in_a_rule_of_git() {
+        let project = tempfile::tempdir().unwrap();
+        write(&project, ".gitignore", "\\!out\n\\[id\\].js");
+        let mut sources = watch(&project);
+        check(&project, &mut sources, "!out [id].js", None);
+        check(&project, &mut sources, "out i.js", Some(Role::Source));
+    }
+
+    #[test]
     fn the_sources_of_a_dockerfile_are_its_context() {
         let project = tempfile::tempdir().unwrap();
         write(&project, ".gitignore", "built");
