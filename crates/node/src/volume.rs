@@ -16,7 +16,7 @@ use coracle_runtime::{PullPolicy, VolumeFile, VolumeSource};
 use crate::RuntimeFeature;
 use crate::objects::{Data, Objects};
 use crate::pod_worker::tokens::{self, Tokens};
-use crate::spec::budget::{self, Budget};
+use crate::spec::budget::{self, SizeLimit};
 use crate::spec::credentials;
 use crate::spec::downward::Downward;
 use crate::spec::pod_spec::{PodView, non_empty};
@@ -36,7 +36,7 @@ pub(crate) fn contents(
     tokens: Option<&Tokens>,
     features: &BTreeSet<RuntimeFeature>,
     downward: Downward<'_>,
-    budget: &Budget,
+    budget: &SizeLimit,
 ) -> Result<VolumeSource, VolumeError> {
     if volume.persistent_volume_claim().exists() || volume.ephemeral().exists() {
         return claim::source(downward.pod, volume, objects, downward.config, features);
@@ -148,7 +148,7 @@ struct Files<'a> {
     contents: Vec<VolumeFile>,
     /// The index of each path in `contents`.
     indexes: BTreeMap<String, usize>,
-    budget: &'a Budget,
+    budget: &'a SizeLimit,
 }
 
 impl Files<'_> {

@@ -219,13 +219,13 @@ impl HttpServer {
     }
 }
 
-fn budget_facts(report: Report) -> coracle_why::Budget {
+fn budget_facts(report: Report) -> coracle_why::BudgetUsage {
     let largest = report.holders.iter().take(HOLDERS_MAX);
     let holders = largest.map(|holder| coracle_why::Holder {
         owner: holder.owner.to_string(),
         amount: holder.amount,
     });
-    coracle_why::Budget {
+    coracle_why::BudgetUsage {
         resource: report.resource.name.to_owned(),
         in_bytes: report.resource.unit == Unit::Bytes,
         limit: report.limit,

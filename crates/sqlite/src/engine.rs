@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::database::Database;
 pub(crate) use self::handle::SessionHandle;
-use self::memory::Budget;
+use self::memory::ClientMemory;
 pub(crate) use self::memory::RECALLED;
 use self::pace::CpuLimit;
 pub(crate) use self::pace::STATEMENT_TIMEOUT;
@@ -78,7 +78,7 @@ pub struct OpenDatabases {
 /// The limits that the sessions of one pod, or of one user, share.
 #[derive(Debug)]
 pub(crate) struct Client {
-    budget: Arc<Budget>,
+    budget: Arc<ClientMemory>,
     temporary_files: Arc<ClientFiles>,
     sessions: Arc<Semaphore>,
     cpu: Arc<CpuLimit>,
@@ -140,7 +140,7 @@ impl OpenDatabases {
         let client = client.filter(|client| !client.budget.recalled.is_cancelled());
         let client = client.unwrap_or_else(|| {
             let client = Arc::new(Client {
-                budget: Budget::new(&budgets.spare_memory(), &account.owner),
+                budget: ClientMemory::new(&budgets.spare_memory(), &account.owner),
                 temporary_files: ClientFiles::new(&account.owner, budgets),
                 sessions: Arc::new(Semaphore::new(CLIENT_SESSIONS_MAX)),
                 cpu: Arc::default(),

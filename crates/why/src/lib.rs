@@ -33,7 +33,7 @@ pub use explanation::{Advice, Explanation, KINDS, Log, TimelineEntry, Verdict, e
 pub use incidents::Incident;
 pub use members::{Member, Members, Role};
 pub use overview::{
-    Budget, Certificate, HealthSummary, Holder, Machine, NodePort, Overview, UnhealthyObject,
+    BudgetUsage, Certificate, HealthSummary, Holder, Machine, NodePort, Overview, UnhealthyObject,
     overview,
 };
 pub use value::relative;

@@ -75,13 +75,13 @@ pub struct Machine {
     pub certificates: Vec<Certificate>,
     /// What the machine may hold on behalf of pods, claims and clients.
     #[serde(default)]
-    pub budgets: Vec<Budget>,
+    pub budgets: Vec<BudgetUsage>,
 }
 
 /// A machine's budget of one resource.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Budget {
+pub struct BudgetUsage {
     /// What it counts, such as `pull slots`.
     pub resource: String,
     /// Whether the amounts are bytes. Otherwise they are counts.

@@ -19,7 +19,7 @@ mod tests;
 mod write;
 
 pub use outline::Outline;
-use read::{Budget, Duplicates};
+use read::{Duplicates, ExpansionLimit};
 pub use write::to_string;
 
 /// The maximum number of documents in one input, including empty ones.
@@ -192,7 +192,7 @@ fn read_all(
 ) -> Result<(), YamlError> {
     let text = decode(bytes)?;
     // All documents share one budget, so splitting the input does not evade the limits.
-    let mut budget = Budget::new(nodes, text.len());
+    let mut budget = ExpansionLimit::new(nodes, text.len());
     let mut next = Position::START;
     let mut number = 1;
     let documents = parts(&text).flat_map(|part| match json_objects(part) {

@@ -54,7 +54,7 @@ pub fn json_patch_traced<'p>(
         return Err((unexpected(other, "handlers.jsonPatchOp"), None));
     }
     let mut patched = value.clone();
-    let mut budget = Budget {
+    let mut budget = WorkLimit {
         copied: COPIED_BYTES_MAX,
         shifted: SHIFTED_MAX,
     };
@@ -103,12 +103,12 @@ fn adapt_to_kubernetes(value: &Value, operation: PatchOperation) -> Option<Patch
 }
 
 /// The remaining budget of one patch.
-struct Budget {
+struct WorkLimit {
     copied: usize,
     shifted: usize,
 }
 
-impl Budget {
+impl WorkLimit {
     /// Charges for an operation before it runs. Returns `None` if it would exceed a limit.
     fn take(&mut self, value: &Value, operation: &PatchOperation) -> Option<()> {
         match operation {

@@ -8,7 +8,7 @@ use coracle::cli::shell_word;
 use coracle_routes::table::{GetStatus, ListPorts, ListVolumes};
 use coracle_routes::types::StatusParameters;
 use coracle_why::{
-    Budget, HealthSummary, Machine, Members, Overview, Role, UnhealthyObject, relative,
+    BudgetUsage, HealthSummary, Machine, Members, Overview, Role, UnhealthyObject, relative,
 };
 use indicatif::HumanBytes;
 
@@ -328,7 +328,7 @@ fn store(machine: &Machine) -> Option<String> {
 }
 
 /// Returns a budget's resource, its use, and its largest holders.
-fn budget_row(budget: &Budget) -> [String; 3] {
+fn budget_row(budget: &BudgetUsage) -> [String; 3] {
     let amount = |amount: u64| {
         if budget.in_bytes {
             HumanBytes(amount).to_string()

@@ -10,7 +10,7 @@ use super::{
 };
 
 use crate::probe::{self, HandlerError};
-use crate::spec::budget::Budget;
+use crate::spec::budget::SizeLimit;
 use crate::spec::env::expand_with_literals;
 use crate::spec::pod_spec::Role;
 
@@ -618,7 +618,7 @@ fn expanded(
     if let ProbeAction::Exec { command } = &mut action
         && command.iter().any(|word| word.contains('$'))
     {
-        let budget = Budget::of_container(pod.containers().count());
+        let budget = SizeLimit::of_container(pod.containers().count());
         *command = expand_with_literals(command, spec.fields(), &budget)?;
     }
     Ok(action)

@@ -16,7 +16,7 @@ use coracle_volume::placement::Pause;
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
 use crate::container::runtime_of_container;
-use crate::spec::budget::Budget;
+use crate::spec::budget::SizeLimit;
 use crate::spec::downward::Downward;
 use crate::spec::pod_spec::{FqdnTooLong, PodView};
 use crate::spec::resolver;
@@ -347,7 +347,7 @@ impl PodWorker {
     pub(super) fn refresh_volumes(&mut self, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         let now = context.now.mono;
-        let budget = Budget::of_volumes();
+        let budget = SizeLimit::of_volumes();
         let no_features = BTreeSet::new();
         for volume in pod.spec().volumes() {
             let downward = Downward {

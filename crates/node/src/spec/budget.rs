@@ -23,13 +23,13 @@ pub(crate) enum LimitError {
 
 /// A byte budget that callers charge before they allocate.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct SizeLimit {
     subject: &'static str,
     limit: usize,
     spent: Cell<usize>,
 }
 
-impl Budget {
+impl SizeLimit {
     /// Creates the budget for one container's variables and arguments, in a pod with this many
     /// containers.
     pub(crate) fn of_container(containers: usize) -> Self {

@@ -11,7 +11,7 @@ use coracle_api::typed::{Container, EnvVar, Service, ServicePort};
 use serde_json::Value;
 
 use crate::objects::{Data, Objects};
-use crate::spec::budget::{Budget, LimitError};
+use crate::spec::budget::{LimitError, SizeLimit};
 use crate::spec::downward::{Downward, DownwardError};
 
 /// The overhead charged for each variable, in addition to its name and value.
@@ -50,7 +50,7 @@ pub(crate) struct Environment {
     pairs: Vec<(String, String)>,
     /// The index of each name in `pairs`.
     indexes: BTreeMap<String, usize>,
-    budget: Budget,
+    budget: SizeLimit,
 }
 
 impl Environment {
@@ -63,7 +63,7 @@ impl Environment {
     ) -> Result<Self, EnvError> {
         let namespace = downward.pod.namespace();
         let links = downward.pod.spec().enable_service_links().unwrap_or(true);
-        let budget = Budget::of_container(downward.pod.containers().count());
+        let budget = SizeLimit::of_container(downward.pod.containers().count());
         let denied = downward.pod.annotations().get(DENIED_CAPABILITIES);
         let services = if Capability::ServiceVariables.is_denied_by(denied) {
             BTreeMap::new()
@@ -249,7 +249,7 @@ fn value_from(
 fn service_variables(
     objects: &Objects,
     namespace: Option<&str>,
-    budget: &Budget,
+    budget: &SizeLimit,
 ) -> Result<BTreeMap<String, String>, EnvError> {
     let mut variables = BTreeMap::new();
     if let Some(service) = objects.service("default", "kubernetes") {
@@ -329,7 +329,7 @@ fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &V
 pub(crate) fn expand_with_literals(
     command: &[String],
     container: Container<'_>,
-    budget: &Budget,
+    budget: &SizeLimit,
 ) -> Result<Vec<String>, EnvError> {
     let literals: BTreeMap<&str, &str> = container
         .env()
@@ -345,7 +345,7 @@ pub(crate) fn expand_with_literals(
 /// as they are.
 fn expand<'a>(
     text: &str,
-    budget: &Budget,
+    budget: &SizeLimit,
     lookup: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<String, EnvError> {
     budget.spend(text.len())?;
@@ -399,7 +399,7 @@ mod tests {
             ("$$$(A)", "$1"),
         ] {
             assert_eq!(
-                expand(text, &Budget::of_container(1), lookup).unwrap(),
+                expand(text, &SizeLimit::of_container(1), lookup).unwrap(),
                 expanded,
                 "{text}"
             );

@@ -8,11 +8,11 @@ use coracle_os::watch;
 /// Admission control for the compilations of all nodes in a process. It admits everything until the
 /// first measurement of the machine.
 #[derive(Debug)]
-pub(crate) struct CompileMemory(watch::Sender<Budget>);
+pub(crate) struct CompileMemory(watch::Sender<Supply>);
 
 /// All amounts are bytes.
 #[derive(Clone, Copy, Debug)]
-struct Budget {
+struct Supply {
     /// The memory that a compilation could get if no guest or other program held any.
     most: u64,
     /// The memory that was free at the last measurement.
@@ -22,7 +22,7 @@ struct Budget {
     reserved: u64,
 }
 
-impl Budget {
+impl Supply {
     fn fits(&self, bytes: u64) -> bool {
         bytes <= self.free.saturating_sub(self.reserved)
     }
@@ -44,13 +44,13 @@ pub(crate) struct InsufficientMemory {
 /// The memory reserved for one running compilation. Dropping it releases the reservation.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    budget: watch::Sender<Budget>,
+    budget: watch::Sender<Supply>,
     bytes: u64,
 }
 
 impl CompileMemory {
     pub(super) fn new() -> Self {
-        Self(watch::Sender::new(Budget {
+        Self(watch::Sender::new(Supply {
             most: u64::MAX,
             free: u64::MAX,
             reserved: 0,
@@ -61,7 +61,7 @@ impl CompileMemory {
     /// that it can get now.
     pub(super) fn measured(&self, most: u64, free: u64) {
         self.0.send_modify(|budget| {
-            *budget = Budget {
+            *budget = Supply {
                 most,
                 free,
                 ..*budget

@@ -9,7 +9,7 @@ use addr2line::{Context, Frame};
 use wasmparser::{Parser, Payload};
 use wasmtime::FrameInfo;
 
-use self::budget::{Budget, LimitedReader};
+use self::budget::{LimitedReader, ReadLimit};
 
 /// The most functions that are kept for one frame.
 const FUNCTIONS_MAX: usize = 48;
@@ -86,7 +86,7 @@ impl Symbols {
     /// Looks the addresses up, which may take seconds. An address gets no symbols if its debug
     /// information is missing, malformed or too expensive to read.
     pub(super) fn look_up(binary: &[u8], addresses: &[Address]) -> Self {
-        let budget = Budget::new();
+        let budget = ReadLimit::new();
         let mut symbols = Self::default();
         let mut module = CoreModule::default();
         for payload in Parser::new(0).parse_all(binary).map_while(Result::ok) {
@@ -127,7 +127,7 @@ struct CoreModule<'a> {
 }
 
 impl CoreModule<'_> {
-    fn look_up(&self, budget: &Budget, symbols: &mut Symbols) {
+    fn look_up(&self, budget: &ReadLimit, symbols: &mut Symbols) {
         if self.addresses.is_empty() {
             return;
         }

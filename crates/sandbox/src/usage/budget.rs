@@ -23,7 +23,7 @@ impl Full {
 
 /// The usage of one directory or of a whole pod, with its limit.
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub(super) struct DiskQuota {
     /// Describes what the budget covers and how a user can change its limit, for error messages.
     subject: String,
     state: Mutex<State>,
@@ -51,7 +51,7 @@ impl State {
     }
 }
 
-impl Budget {
+impl DiskQuota {
     pub(super) fn new(subject: String) -> Self {
         Self {
             subject,

@@ -19,7 +19,7 @@ use cap_std::fs::Metadata;
 use coracle_runtime::Footprint;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::budget::{Budget, Full, OpenInode};
+use super::budget::{DiskQuota, Full, OpenInode};
 use super::observer::{Accessed, FileChange, Nested, Observer};
 use super::walk::{WalkError, walk};
 use crate::attributes::FileAttributes;
@@ -52,9 +52,9 @@ pub(super) fn cost_of_length(length: u64) -> Footprint {
 /// The count of one directory. All pods that mount the directory share it.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    pub(super) budget: Budget,
+    pub(super) budget: DiskQuota,
     /// The budget of the whole pod, for files that are removed with it.
-    pod: Option<Arc<Budget>>,
+    pod: Option<Arc<DiskQuota>>,
     /// The directory, if this ledger is for a claim. Containers and administrators can change a
     /// claim without the node noticing, so it is recounted when it appears full.
     claim: Option<PathBuf>,
@@ -72,9 +72,9 @@ struct OpenInodes {
 
 impl Ledger {
     /// An empty ledger for files that are removed with their pod.
-    pub(super) fn ephemeral(subject: String, pod: &Arc<Budget>) -> Self {
+    pub(super) fn ephemeral(subject: String, pod: &Arc<DiskQuota>) -> Self {
         Self {
-            budget: Budget::new(subject),
+            budget: DiskQuota::new(subject),
             pod: Some(Arc::clone(pod)),
             ..Self::default()
         }
@@ -83,7 +83,7 @@ impl Ledger {
     /// An empty ledger for a claim.
     pub(super) fn claim(subject: String, directory: &Path) -> Self {
         Self {
-            budget: Budget::new(subject),
+            budget: DiskQuota::new(subject),
             claim: Some(directory.to_owned()),
             ..Self::default()
         }

@@ -11,7 +11,7 @@ use coracle_runtime::budget::{self, Exhausted, Guard, Owner};
 use coracle_runtime::{ClaimsUsage, ContainerSpec, Footprint, GUEST_ROOT_BYTES_MAX, StorageUsage};
 use parking_lot::Mutex;
 
-use super::budget::Budget;
+use super::budget::DiskQuota;
 use super::ledger::{Ledger, Meter};
 use super::walk::measure_claims;
 use crate::volume::{Identity, identity};
@@ -25,7 +25,7 @@ static CLAIMS: Mutex<BTreeMap<(PathBuf, Identity), Weak<Ledger>>> = Mutex::new(B
 #[derive(Debug)]
 pub struct PodUsage {
     /// The sum of the roots and the `emptyDir` volumes.
-    total: Arc<Budget>,
+    total: Arc<DiskQuota>,
     meters: Mutex<Meters>,
 }
 
@@ -55,7 +55,7 @@ struct Claim {
 
 impl Default for PodUsage {
     fn default() -> Self {
-        let total = Budget::new("the pod (the sum of its limits.ephemeral-storage)".to_owned());
+        let total = DiskQuota::new("the pod (the sum of its limits.ephemeral-storage)".to_owned());
         Self {
             total: Arc::new(total),
             meters: Mutex::default(),

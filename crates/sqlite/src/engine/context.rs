@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use super::files::Files;
-use super::memory::Budget;
+use super::memory::ClientMemory;
 use super::pace::Pace;
 use super::temporary::TemporaryFiles;
 
@@ -21,7 +21,7 @@ thread_local! {
 #[derive(Clone, Debug)]
 pub(super) struct Context {
     pub(super) files: Arc<Files>,
-    pub(super) budget: Arc<Budget>,
+    pub(super) budget: Arc<ClientMemory>,
     pub(super) pace: Arc<Pace>,
     pub(super) temporary: Arc<TemporaryFiles>,
 }

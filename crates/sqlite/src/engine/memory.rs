@@ -40,7 +40,7 @@ pub(crate) const RECALLED: &str =
 
 /// The bytes that SQLite and the unsent results may hold for one client.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(super) struct ClientMemory {
     limit: AtomicUsize,
     used: AtomicUsize,
     loan: Loan,
@@ -50,7 +50,7 @@ pub(super) struct Budget {
     pub(super) recalled: CancellationToken,
 }
 
-impl Borrower for Budget {
+impl Borrower for ClientMemory {
     fn loan(&self) -> &Loan {
         &self.loan
     }
@@ -68,7 +68,7 @@ impl Borrower for Budget {
     }
 }
 
-impl Budget {
+impl ClientMemory {
     pub(super) fn new(spare: &SpareMemory, owner: &Owner) -> Arc<Self> {
         let budget = Arc::new(Self {
             limit: AtomicUsize::new(0),
@@ -128,12 +128,12 @@ impl Budget {
 /// The memory of a result, which counts toward a budget, until it is released or dropped.
 #[derive(Debug)]
 pub(super) struct Reservation {
-    budget: Arc<Budget>,
+    budget: Arc<ClientMemory>,
     bytes: usize,
 }
 
 impl Reservation {
-    pub(super) fn new(budget: Arc<Budget>) -> Self {
+    pub(super) fn new(budget: Arc<ClientMemory>) -> Self {
         Self { budget, bytes: 0 }
     }
 
@@ -168,7 +168,7 @@ struct Header {
     /// The size that SQLite asked for.
     size: usize,
     /// Holds the charge, because another client's thread may free the allocation.
-    budget: Option<Arc<Budget>>,
+    budget: Option<Arc<ClientMemory>>,
 }
 
 fn layout(size: usize) -> Option<Layout> {
@@ -311,7 +311,7 @@ mod tests {
         let files = ClientFiles::new(&owner, &Budgets::default());
         let context = Context {
             files: Arc::new(Files::new(volume)),
-            budget: Budget::new(&SpareMemory::default(), &owner),
+            budget: ClientMemory::new(&SpareMemory::default(), &owner),
             pace: Arc::new(Pace::new(CancellationToken::new(), Arc::default(), None)),
             temporary: Arc::new(TemporaryFiles::new(storage, files)),
         };

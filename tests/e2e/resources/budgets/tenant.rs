@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_why::{Budget, Overview};
+use coracle_why::{BudgetUsage, Overview};
 use serde_json::{Value, json};
 
 use super::NODE;
@@ -21,7 +21,7 @@ pub(super) struct Tenant<'a> {
 }
 
 /// Returns the budgets of a member's machine.
-pub(super) fn budgets(member: &Cluster) -> Vec<Budget> {
+pub(super) fn budgets(member: &Cluster) -> Vec<BudgetUsage> {
     let overview = serde_json::from_value::<Overview>(member.get("/coracle/v1/status"));
     let machine = overview.expect("it is the status").machine;
     machine.expect("an administrator sees it").budgets
@@ -29,8 +29,8 @@ pub(super) fn budgets(member: &Cluster) -> Vec<Budget> {
 
 /// Waits until no budget is used more than before, or has become smaller.
 #[track_caller]
-pub(super) fn until_returned(before: &[Budget], look: impl Fn() -> Vec<Budget>) {
-    let has_returned = |budget: &Budget| {
+pub(super) fn until_returned(before: &[BudgetUsage], look: impl Fn() -> Vec<BudgetUsage>) {
+    let has_returned = |budget: &BudgetUsage| {
         let before = before.iter().find(|it| it.resource == budget.resource);
         let allowed = if budget.in_bytes { SHOP_BYTES_MAX } else { 0 };
         let has_shrunk =
@@ -137,7 +137,7 @@ impl<'a> Tenant<'a> {
 
     /// Waits for the state of one of the budgets of [`NODE`].
     #[track_caller]
-    pub(super) fn until_budget(&self, resource: &str, holds: impl Fn(&Budget) -> bool) {
+    pub(super) fn until_budget(&self, resource: &str, holds: impl Fn(&BudgetUsage) -> bool) {
         eventually_within(TIMEOUT, &format!("{resource} are as expected"), || {
             let mut budgets = budgets(self.cluster).into_iter();
             let budget = budgets.find(|budget| budget.resource == resource);

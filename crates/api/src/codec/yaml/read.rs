@@ -30,14 +30,14 @@ pub(super) enum Duplicates {
 
 /// Tracks how much of its limits the input has used.
 #[derive(Clone, Copy)]
-pub(super) struct Budget {
+pub(super) struct ExpansionLimit {
     nodes_max: usize,
     nodes: usize,
     bytes: usize,
     repair_bytes_left: usize,
 }
 
-impl Budget {
+impl ExpansionLimit {
     pub(super) fn new(nodes_max: usize, length: usize) -> Self {
         let repair_bytes_left = length
             .saturating_mul(REPAIR_READS_MAX)
@@ -71,7 +71,7 @@ impl Budget {
 pub(super) fn json(
     text: &str,
     origin: Position,
-    budget: &mut Budget,
+    budget: &mut ExpansionLimit,
 ) -> Result<Document, YamlError> {
     let start = origin.after(&text[..text.len() - text.trim_start_matches(is_blank).len()]);
     // A small input can become a large value, so count the nodes before parsing.
@@ -115,7 +115,7 @@ pub(super) fn yaml(
     text: &str,
     origin: Position,
     policy: Duplicates,
-    budget: &mut Budget,
+    budget: &mut ExpansionLimit,
 ) -> Result<Document, YamlError> {
     let mut text = Cow::Borrowed(text);
     loop {
@@ -228,7 +228,7 @@ struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     origin: Position,
     policy: Duplicates,
-    budget: Budget,
+    budget: ExpansionLimit,
     anchors: BTreeMap<usize, Anchored>,
     duplicates: Vec<(String, Position)>,
 }

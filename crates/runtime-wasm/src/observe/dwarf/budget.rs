@@ -21,14 +21,14 @@ const BYTES_PER_TIME_CHECK: usize = 256;
 
 /// What one lookup has used.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(super) struct ReadLimit {
     read_bytes: Cell<usize>,
     is_overdue: Cell<bool>,
     first_stack_address: usize,
     first_cpu_nanos: u64,
 }
 
-impl Budget {
+impl ReadLimit {
     pub(super) fn new() -> Self {
         Self {
             read_bytes: Cell::new(0),
@@ -67,11 +67,11 @@ fn stack_address() -> usize {
     (&raw const local).addr()
 }
 
-/// A part of a section that charges its reads to a [`Budget`].
+/// A part of a section that charges its reads to a [`ReadLimit`].
 #[derive(Clone, Debug)]
 pub(super) struct LimitedReader<'a> {
     bytes: EndianSlice<'a, LittleEndian>,
-    budget: &'a Budget,
+    budget: &'a ReadLimit,
 }
 
 // `EndianSlice` has inherent methods with some of these names, so the calls name the trait.
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn reading_the_same_bytes_again_uses_up_the_budget() {
         let section = vec![0; READ_BYTES_MAX / 2];
-        let budget = Budget::new();
+        let budget = ReadLimit::new();
         let reader = budget.reader(&section);
         let reads = [(); 3].map(|()| reader.to_slice().is_ok());
         assert_eq!(reads, [true, true, false]);
@@ -170,7 +170,7 @@ mod tests {
             std::hint::black_box(&frame);
             depth
         }
-        let budget = Budget::new();
+        let budget = ReadLimit::new();
         let depth = depth_of_failure(&budget.reader(&[0]));
         assert!((1..=STACK_BYTES_MAX / FRAME_BYTES).contains(&depth));
     }
