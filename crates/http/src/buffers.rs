@@ -6,13 +6,14 @@
 //! A request that does not fit waits, and disconnects the clients that have stopped reading.
 
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_runtime::budget::{Borrower, Exhausted, Loan, Owner, SpareMemory, Unit};
+use coracle_runtime::budget::{
+    Allowance, Borrower, Exhausted, Loan, LoanError, Owner, SpareMemory, Unit,
+};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -41,10 +42,9 @@ const RETRY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Buffers {
     loan: Loan,
-    /// The most bytes for requests. Connections don't count, so idle ones cannot block requests.
-    limit: AtomicU64,
-    request_bytes: AtomicU64,
-    connection_bytes: AtomicU64,
+    requests: Allowance,
+    /// Connections are counted apart, so that idle ones cannot block requests.
+    connections: Allowance,
     transfers: Mutex<Vec<Weak<Progress>>>,
     /// Held by the first waiting request. tokio's mutex is fair, so it doubles as the queue.
     head: tokio::sync::Mutex<()>,
@@ -84,9 +84,8 @@ impl Buffers {
     pub fn new(spare: &SpareMemory, owner: &Owner) -> Arc<Self> {
         let buffers = Arc::new(Self {
             loan: spare.loan(owner),
-            limit: AtomicU64::new(u64::MAX),
-            request_bytes: AtomicU64::new(0),
-            connection_bytes: AtomicU64::new(0),
+            requests: Allowance::with_guarantee(GUARANTEED_BYTES),
+            connections: Allowance::with_guarantee(GUARANTEED_BYTES),
             transfers: Mutex::default(),
             head: tokio::sync::Mutex::new(()),
             released: Notify::new(),
@@ -97,7 +96,7 @@ impl Buffers {
 
     /// Limits the bytes of all requests together.
     pub fn set_limit(&self, bytes: u64) {
-        self.limit.store(bytes, Ordering::Relaxed);
+        self.requests.set_limit(bytes.max(GUARANTEED_BYTES));
     }
 
     /// Charges the buffers of a connection.
@@ -161,21 +160,12 @@ impl Buffers {
 
     /// If there is no room, this also makes some for the next attempt.
     fn charge(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Result<Charge, NoRoom> {
-        let used = self.used_for(purpose);
-        let total = used.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let limit = self.limit.load(Ordering::Relaxed);
-        let borrowed = if total <= GUARANTEED_BYTES {
-            self.loan.overdraw(bytes);
-            Ok(())
-        } else if purpose == Purpose::Request && total > limit {
-            Err(NoRoom::Limit(limit))
-        } else {
-            self.loan.try_grow(bytes).map_err(NoRoom::from)
-        };
-        if let Err(error) = borrowed {
-            used.fetch_sub(bytes, Ordering::Relaxed);
+        if let Err(error) = self.loan.charge(self.allowance(purpose), bytes, 1) {
             self.give_back(bytes);
-            return Err(error);
+            return Err(match error {
+                LoanError::Limit(limit) => NoRoom::Limit(limit),
+                LoanError::Node(exhausted) => NoRoom::Node(exhausted),
+            });
         }
         Ok(Charge {
             buffers: Arc::clone(self),
@@ -184,10 +174,10 @@ impl Buffers {
         })
     }
 
-    fn used_for(&self, purpose: Purpose) -> &AtomicU64 {
+    fn allowance(&self, purpose: Purpose) -> &Allowance {
         match purpose {
-            Purpose::Request => &self.request_bytes,
-            Purpose::Connection => &self.connection_bytes,
+            Purpose::Request => &self.requests,
+            Purpose::Connection => &self.connections,
         }
     }
 }
@@ -225,9 +215,8 @@ impl Borrower for Buffers {
 impl Drop for Charge {
     fn drop(&mut self) {
         let buffers = &self.buffers;
-        buffers.loan.shrink(self.bytes);
-        let used = buffers.used_for(self.purpose);
-        used.fetch_sub(self.bytes, Ordering::Relaxed);
+        let allowance = buffers.allowance(self.purpose);
+        buffers.loan.release(allowance, self.bytes, 1);
         buffers.released.notify_one();
     }
 }

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 pub use self::bucket::Bucket;
 pub use self::owner::{Ended, Ending, Owner, OwnerName};
 pub use self::report::{Budgets, Holder, Ledger, Report};
-pub use self::spare::{Borrower, Loan, SpareMemory};
+pub use self::spare::{Allowance, Borrower, Loan, LoanError, SpareMemory};
 use self::state::{State, Ticket};
 
 /// Returns what a namespace may hold of the amount that the others leave.

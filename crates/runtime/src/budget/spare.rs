@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -43,6 +44,47 @@ struct Borrowed {
     used: u64,
     /// Holds `used`, and some slack.
     guard: Guard,
+}
+
+/// Counts the bytes for one use of a [`Loan`], which has a guaranteed minimum and a limit.
+#[derive(Debug)]
+pub struct Allowance {
+    /// These bytes are lent even if the node has none to spare.
+    guaranteed: u64,
+    limit: AtomicU64,
+    used: AtomicU64,
+}
+
+/// Why a [`Loan`] cannot grow.
+#[derive(Debug, thiserror::Error)]
+pub enum LoanError {
+    #[error("the limit of {0} bytes is reached")]
+    Limit(u64),
+    #[error(transparent)]
+    Node(Exhausted),
+}
+
+impl Allowance {
+    /// Creates an allowance without a limit.
+    pub fn with_guarantee(guaranteed: u64) -> Self {
+        Self {
+            guaranteed,
+            limit: AtomicU64::new(u64::MAX),
+            used: AtomicU64::new(0),
+        }
+    }
+
+    pub fn limit(&self) -> u64 {
+        self.limit.load(Ordering::Relaxed)
+    }
+
+    pub fn set_limit(&self, bytes: u64) {
+        self.limit.store(bytes, Ordering::Relaxed);
+    }
+
+    pub fn used(&self) -> u64 {
+        self.used.load(Ordering::Relaxed)
+    }
 }
 
 impl Default for SpareMemory {
@@ -132,6 +174,29 @@ impl Loan {
         self.0.lock().used
     }
 
+    /// Counts bytes toward an allowance, and borrows them `copies` times.
+    pub fn charge(&self, allowance: &Allowance, bytes: u64, copies: u64) -> Result<(), LoanError> {
+        let limit = allowance.limit();
+        let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= limit);
+        let used = &allowance.used;
+        let counted = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let before = counted.map_err(|_| LoanError::Limit(limit))?;
+        let borrowed = bytes * copies;
+        if before + borrowed <= allowance.guaranteed {
+            self.overdraw(borrowed);
+        } else if let Err(exhausted) = self.try_grow(borrowed) {
+            used.fetch_sub(bytes, Ordering::Relaxed);
+            return Err(LoanError::Node(exhausted));
+        }
+        Ok(())
+    }
+
+    /// Undoes a [`Self::charge`].
+    pub fn release(&self, allowance: &Allowance, bytes: u64, copies: u64) {
+        self.shrink(bytes * copies);
+        allowance.used.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
     /// Borrows more, if the owner may have it now.
     pub fn try_grow(&self, bytes: u64) -> Result<(), Exhausted> {
         let mut borrowed = self.0.lock();
@@ -172,7 +237,7 @@ fn slack(used: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::AtomicBool;
 
     use super::*;
 

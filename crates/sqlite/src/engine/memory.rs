@@ -11,9 +11,10 @@ use std::alloc::{self, Layout};
 use std::ffi::{c_int, c_void};
 use std::ptr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use coracle_runtime::budget::{Borrower, Exhausted, Loan, Owner, SpareMemory};
+use coracle_runtime::budget::{
+    Allowance, Borrower, Exhausted, Loan, LoanError, Owner, SpareMemory,
+};
 use parking_lot::Mutex;
 use rusqlite::ffi;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +34,7 @@ pub(super) const STACK_BYTES_MAX: usize = 384 << 10;
 const LARGE_BYTES: usize = 64 << 10;
 /// How many times the node holds a result while it sends it: as rows, as a frame, and as what the
 /// receiver has read.
-const RESULT_COPIES: usize = 3;
+const RESULT_COPIES: u64 = 3;
 /// Why the sessions of a client end when its memory is recalled.
 pub(crate) const RECALLED: &str =
     "the database's node ran short of memory, and took back what the pod's connections were using";
@@ -41,10 +42,9 @@ pub(crate) const RECALLED: &str =
 /// The bytes that SQLite and the unsent results may hold for one client.
 #[derive(Debug)]
 pub(super) struct ClientMemory {
-    limit: AtomicUsize,
-    used: AtomicUsize,
+    allowance: Allowance,
     loan: Loan,
-    /// Set if the last refusal was the node's, and not one of `limit`.
+    /// Set if the last refusal was the node's, and not one of the limit.
     shortage: Mutex<Option<Exhausted>>,
     /// Ends the client's sessions.
     pub(super) recalled: CancellationToken,
@@ -71,8 +71,7 @@ impl Borrower for ClientMemory {
 impl ClientMemory {
     pub(super) fn new(spare: &SpareMemory, owner: &Owner) -> Arc<Self> {
         let budget = Arc::new(Self {
-            limit: AtomicUsize::new(0),
-            used: AtomicUsize::new(0),
+            allowance: Allowance::with_guarantee(MEMORY_MIN),
             loan: spare.loan(owner),
             shortage: Mutex::default(),
             recalled: CancellationToken::new(),
@@ -87,41 +86,30 @@ impl ClientMemory {
     }
 
     pub(super) fn limit(&self) -> usize {
-        self.limit.load(Ordering::Relaxed)
+        self.allowance.limit() as usize
     }
 
     pub(super) fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        self.allowance.used() as usize
     }
 
     pub(super) fn set_limit(&self, bytes: usize) {
-        self.limit.store(bytes, Ordering::Relaxed);
+        self.allowance.set_limit(bytes as u64);
     }
 
     /// Counts bytes toward the limit, and borrows them `copies` times.
-    fn reserve(&self, bytes: usize, copies: usize) -> bool {
-        let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= self.limit());
-        let counted = self
-            .used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        let Ok(before) = counted else {
-            *self.shortage.lock() = None;
-            return false;
+    fn reserve(&self, bytes: usize, copies: u64) -> bool {
+        let shortage = match self.loan.charge(&self.allowance, bytes as u64, copies) {
+            Ok(()) => return true,
+            Err(LoanError::Limit(_)) => None,
+            Err(LoanError::Node(exhausted)) => Some(exhausted),
         };
-        let borrowed = (bytes * copies) as u64;
-        if before as u64 + borrowed <= MEMORY_MIN {
-            self.loan.overdraw(borrowed);
-        } else if let Err(exhausted) = self.loan.try_grow(borrowed) {
-            self.used.fetch_sub(bytes, Ordering::Relaxed);
-            *self.shortage.lock() = Some(exhausted);
-            return false;
-        }
-        true
+        *self.shortage.lock() = shortage;
+        false
     }
 
-    fn release(&self, bytes: usize, copies: usize) {
-        self.loan.shrink((bytes * copies) as u64);
-        self.used.fetch_sub(bytes, Ordering::Relaxed);
+    fn release(&self, bytes: usize, copies: u64) {
+        self.loan.release(&self.allowance, bytes as u64, copies);
     }
 }
 
