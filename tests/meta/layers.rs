@@ -62,7 +62,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &["api", "base", "cel", "kind-rules", "store"],
     ),
     ("coracle-base", &[]),
-    ("coracle-cel", &["api"]),
+    ("coracle-cel", &["api", "base"]),
     (
         "coracle-cli",
         &[

@@ -222,28 +222,39 @@ pub fn human_duration(duration: Duration) -> String {
 
 /// Parses an unsigned Go duration, such as `250ms`, `3.2s` or `1h30m`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let mut sum = Duration::ZERO;
+    const SECOND: u128 = 1_000_000_000;
+    // This is the only duration without a unit.
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
+    let mut nanos = 0_u128;
     let mut rest = text;
     while !rest.is_empty() {
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let unit = rest[number..]
-            .find(|c: char| c.is_ascii_digit())
-            .map_or(rest.len(), |end| number + end);
-        let seconds = match &rest[number..unit] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
+        let (number, after) = split_while(rest, |c| c.is_ascii_digit() || c == '.');
+        let (unit, after) = split_while(after, char::is_alphabetic);
+        let unit = match unit {
+            "h" => 3600 * SECOND,
+            "m" => 60 * SECOND,
+            "s" => SECOND,
+            "ms" => 1_000_000,
+            "us" | "µs" | "μs" => 1000,
+            "ns" => 1,
             _ => return None,
         };
-        let part =
-            Duration::try_from_secs_f64(rest[..number].parse::<f64>().ok()? * seconds).ok()?;
-        sum = sum.checked_add(part)?;
-        rest = &rest[unit..];
+        let (whole, fraction) = number.rsplit_once('.').unwrap_or((number, ""));
+        // Further digits are worth less than a nanosecond.
+        let fraction = &fraction[..fraction.len().min(15)];
+        let digits: u128 = [whole, fraction].concat().parse().ok()?;
+        let part = digits.checked_mul(unit)? / 10_u128.pow(fraction.len() as u32);
+        nanos = nanos.checked_add(part)?;
+        rest = after;
     }
-    (!text.is_empty()).then_some(sum)
+    let seconds = u64::try_from(nanos / SECOND).ok()?;
+    (!text.is_empty()).then(|| Duration::new(seconds, (nanos % SECOND) as u32))
+}
+
+fn split_while(text: &str, belongs: fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
 }
 
 /// Formats a duration without rounding, as `250ms` or `3.2s`. [`parse_duration`] reads the result.
@@ -262,6 +273,8 @@ mod tests {
     #[test]
     fn durations_are_read_as_go_writes_them() {
         for (text, seconds) in [
+            ("0", 0.0),
+            ("1m.5s", 60.5),
             ("90s", 90.0),
             ("1h30m", 5400.0),
             ("1m0.5s", 60.5),
@@ -278,6 +291,7 @@ mod tests {
             "soon",
             "5",
             "5 s",
+            "1.2.3s",
             "-5s",
             "1e9h",
             "9999999999999999999h",

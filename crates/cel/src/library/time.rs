@@ -142,43 +142,14 @@ pub(crate) fn schema_timestamp(text: &str) -> Option<Val<'static>> {
         .or_else(|| timestamp(&text.to_ascii_uppercase()))
 }
 
-fn unit(name: &str) -> Option<i64> {
-    Some(match name {
-        "ns" => 1,
-        "us" | "µs" | "μs" => 1000,
-        "ms" => 1_000_000,
-        "s" => SECOND,
-        "m" => 60 * SECOND,
-        "h" => HOUR,
-        _ => return None,
-    })
-}
-
 fn split_while(text: &str, belongs: fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
 }
 
 /// Parses a duration in Go's syntax, such as `-1h2.5m`, into nanoseconds.
 pub(crate) fn duration(text: &str) -> Option<i64> {
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    // A bare `0` is the only duration without a unit. The empty string fails to parse.
-    if matches!(rest, "" | "0") {
-        return rest.parse().ok();
-    }
-    let mut total = 0_i128;
-    while !rest.is_empty() {
-        let (whole, after) = split_while(rest, |c| c.is_ascii_digit());
-        let (fraction, after) = split_while(after.strip_prefix('.').unwrap_or(after), |c| {
-            c.is_ascii_digit()
-        });
-        let (name, after) = split_while(after, char::is_alphabetic);
-        let fraction = &fraction[..fraction.len().min(15)];
-        let digits: i128 = [whole, fraction].concat().parse().ok()?;
-        total = total.checked_add(
-            digits.checked_mul(unit(name)?.into())? / 10_i128.pow(fraction.len() as u32),
-        )?;
-        rest = after;
-    }
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let total = coracle_base::parse_duration(unsigned)?.as_nanos() as i128;
     i64::try_from(if text.starts_with('-') { -total } else { total }).ok()
 }
 
@@ -209,7 +180,7 @@ pub(crate) fn schema_duration(text: &str) -> Option<i64> {
             "w" | "wk" => "week",
             _ => name,
         };
-        if let Some(unit) = unit(word).or_else(|| {
+        if let Some(unit) = duration(&format!("1{word}")).or_else(|| {
             WORDS
                 .iter()
                 .find(|known| word.starts_with(known.0))
