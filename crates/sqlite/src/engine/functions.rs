@@ -3,7 +3,7 @@
 //! SQLite looks for an interruption only between instructions, and one call on large values can
 //! take long. These return the same results, but keep to their statement's pace.
 
-#![expect(unsafe_code, reason = "SQLite takes an SQL function as a C function")]
+#![expect(unsafe_code, reason = "rusqlite lacks SQLite's conversion to text")]
 
 use std::ffi::{CStr, c_int, c_void};
 use std::sync::Arc;

@@ -3,20 +3,18 @@
 //! SQLite has one generator for the whole process, which other clusters use too, so a session
 //! replaces the SQL functions that reveal it.
 
-#![expect(unsafe_code, reason = "SQLite takes an SQL function as a C function")]
-
-use std::ffi::c_int;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
-use std::{fmt, ptr};
 
 use coracle_base::{Rng, Timestamp};
 use parking_lot::Mutex;
+use rusqlite::functions::FunctionFlags;
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
 use super::context::Context;
-use super::counters::Function;
 use super::database::VALUE_BYTES_MAX;
 
 /// The time that a statement takes between two checks of its pace.
@@ -79,29 +77,14 @@ impl VirtualTime {
 
 /// Replaces `random` and `randomblob` in the connection of a session under virtual time.
 pub(super) fn install(connection: &Connection) -> rusqlite::Result<()> {
-    for (name, arguments, function) in [
-        (c"random", 0, random as Function),
-        (c"randomblob", 1, random_blob as Function),
-    ] {
-        // SAFETY: the connection is open, and the function has no data.
-        let code = unsafe {
-            ffi::sqlite3_create_function_v2(
-                connection.handle(),
-                name.as_ptr(),
-                arguments,
-                ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS,
-                ptr::null_mut(),
-                Some(function),
-                None,
-                None,
-                None,
-            )
-        };
-        if code != ffi::SQLITE_OK {
-            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None));
-        }
-    }
-    Ok(())
+    let flags = || FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
+    connection.create_scalar_function("random", 0, flags(), |_| {
+        // As in SQLite, the result always has an absolute value.
+        Ok((fork_rng().next_u64() as i64).max(-i64::MAX))
+    })?;
+    connection.create_scalar_function("randomblob", 1, flags(), |call| {
+        random_blob(blob_length(call.get_raw(0)))
+    })
 }
 
 fn fork_rng() -> Rng {
@@ -109,36 +92,58 @@ fn fork_rng() -> Rng {
     time.rng.lock().fork()
 }
 
-unsafe extern "C" fn random(
-    call: *mut ffi::sqlite3_context,
-    _: c_int,
-    _: *mut *mut ffi::sqlite3_value,
-) {
-    // As in SQLite, the result always has an absolute value.
-    let number = (fork_rng().next_u64() as i64).max(-i64::MAX);
-    // SAFETY: SQLite passes a running call.
-    unsafe { ffi::sqlite3_result_int64(call, number) };
+/// Reads the argument of `randomblob`. As in SQLite, text counts as its leading digits.
+fn blob_length(argument: ValueRef<'_>) -> i64 {
+    let number = match argument {
+        ValueRef::Null => 0,
+        ValueRef::Integer(number) => number,
+        ValueRef::Real(number) => number as i64,
+        ValueRef::Text(text) | ValueRef::Blob(text) => {
+            let text = text.trim_ascii_start();
+            let unsigned = text.strip_prefix(b"+").unwrap_or(text);
+            let digits = unsigned
+                .iter()
+                .map_while(|byte| char::from(*byte).to_digit(10));
+            digits.fold(0_i64, |sum, digit| {
+                sum.saturating_mul(10).saturating_add(digit.into())
+            })
+        }
+    };
+    number.max(1)
 }
 
-unsafe extern "C" fn random_blob(
-    call: *mut ffi::sqlite3_context,
-    _: c_int,
-    values: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: `install` has declared one argument.
-    let length = unsafe { ffi::sqlite3_value_int64(*values) }.max(1);
+fn random_blob(length: i64) -> rusqlite::Result<Vec<u8>> {
     if length > i64::from(VALUE_BYTES_MAX) {
-        // SAFETY: SQLite passes a running call.
-        return unsafe { ffi::sqlite3_result_error_toobig(call) };
+        let error = ffi::Error::new(ffi::SQLITE_TOOBIG);
+        return Err(rusqlite::Error::SqliteFailure(error, None));
     }
     let mut rng = fork_rng();
     let mut bytes = vec![0_u8; length as usize];
     for chunk in bytes.chunks_mut(size_of::<u64>()) {
         chunk.copy_from_slice(&rng.next_u64().to_le_bytes()[..chunk.len()]);
     }
-    // SAFETY: the blob has this length, and SQLite copies a result that is marked as transient.
-    unsafe {
-        let start = bytes.as_ptr().cast();
-        ffi::sqlite3_result_blob(call, start, length as c_int, ffi::SQLITE_TRANSIENT());
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_random_blob_is_as_long_as_that_of_sqlite() {
+        super::super::initialize().unwrap();
+        let original = Connection::open_in_memory().unwrap();
+        for value in "NULL|-3|7|7.9|' +12x'|'-4'|'2e2'|''|x'3132'".split('|') {
+            let sql = format!("SELECT {value}, length(randomblob({value}))");
+            let compared = original.query_row(&sql, [], |row| {
+                assert_eq!(
+                    blob_length(row.get_ref(0)?),
+                    row.get::<_, i64>(1)?,
+                    "{value}"
+                );
+                Ok(())
+            });
+            compared.unwrap();
+        }
     }
 }
