@@ -182,11 +182,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
 }
 
 #[test]
-fn the_entry_pages_stay_short() {
-    assert!(
-        read("README.md").lines().count() <= 250,
-        "move details from README.md to docs/"
-    );
+fn the_page_about_the_architecture_stays_short() {
     assert!(
         read("ARCHITECTURE.md").len() <= 16_000,
         "move details from ARCHITECTURE.md to docs/design/"

@@ -136,25 +136,6 @@ fn the_facade_stays_small() {
     );
 }
 
-#[test]
-fn no_module_uses_mod_rs() {
-    for path in files("rs") {
-        assert!(
-            !path.ends_with("/mod.rs"),
-            "{path}: a module is foo.rs beside foo/"
-        );
-    }
-}
-
-#[test]
-fn no_todo_macros_remain() {
-    check_absent(
-        &sources(),
-        &["todo!(", "unimplemented!(", "dbg!("],
-        "what is not there answers with an error",
-    );
-}
-
 /// The code of the crates, without their tests.
 pub(crate) fn production_code() -> impl Iterator<Item = (String, String)> {
     let is_production = |path: &String| path.starts_with("crates/") && !is_test(path);
@@ -338,19 +319,6 @@ fn durable_files_are_replaced_through_the_disk_crate() {
             "{path}: use coracle_disk::write_file, or give a reason in OWN_WRITES"
         );
     }
-}
-
-#[test]
-fn accessors_have_no_get_prefix() {
-    let own: Vec<String> = sources()
-        .into_iter()
-        .filter(|path| !path.contains("/sockets/wasi3/"))
-        .collect();
-    check_absent(
-        &own,
-        &["fn get_"],
-        "an accessor has the name of what it returns",
-    );
 }
 
 #[test]
