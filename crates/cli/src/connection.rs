@@ -5,6 +5,7 @@
 pub(crate) mod testing;
 mod transport;
 mod upload;
+mod watch;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -33,6 +34,7 @@ use transport::{Body, Content, HttpClient, SendError, Transport};
 
 pub(crate) use transport::Endpoint;
 pub(crate) use upload::Upload;
+pub(crate) use watch::{RETRY, Watch, list_of_one};
 
 /// macOS uses different data directories, even for root.
 const MACOS: bool = cfg!(target_os = "macos");

@@ -4,27 +4,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use coracle::Applied;
-use coracle_api::{Registry, Resource};
+use coracle_api::typed::{Pod, Workload};
+use coracle_api::{LabelSelector, Registry, Resource};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, Watch};
 use crate::terminal::{print_line, supports_color};
 
-/// The polling interval.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// The least time between two updates, because a large rollout changes all the time.
+const PAUSE: Duration = Duration::from_millis(50);
+/// How often the states are computed while no object changes. An explanation depends on the time.
+const REFRESH: Duration = Duration::from_secs(1);
 /// How long `up` waits without progress before it stops waiting and tells the user.
 const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Waits until every Deployment and Pod among the objects is ready, or nothing has changed for a
 /// minute.
-pub(crate) async fn until_ready(
-    connection: &Connection,
-    objects: &[Applied],
-    stop: impl Future<Output = ()>,
-) -> Result<()> {
+pub(crate) async fn until_ready(connection: &Connection, objects: &[Applied]) -> Result<()> {
     let registry = Registry::builtin();
     let shown = objects
         .iter()
@@ -33,18 +32,22 @@ pub(crate) async fn until_ready(
         .filter_map(|object| Some((registry.by_name(&object.kind)?, object)))
         .filter(|(resource, object)| resource.gvk.api_version() == object.api_version)
         .collect();
-    if watched.is_empty() {
+    let Some((_, first)) = watched.first() else {
         return Ok(());
-    }
+    };
+    let is_shared = watched
+        .iter()
+        .all(|(_, it)| it.namespace == first.namespace);
+    let namespace = first.namespace.as_deref().filter(|_| is_shared);
+    let mut watches = Watches::start(connection, namespace).await?;
     let bar = supports_color().then(spinner);
-    let mut stop = std::pin::pin!(stop);
     let mut last = BTreeMap::new();
     let mut changed = tokio::time::Instant::now();
     loop {
         let mut states = BTreeMap::new();
         let mut ready = true;
         for (resource, object) in &watched {
-            let state = state(connection, resource, object).await?;
+            let state = state(connection, &watches, resource, object).await?;
             ready &= state.ready;
             states.insert(state.title, state.text);
         }
@@ -65,9 +68,42 @@ pub(crate) async fn until_ready(
             }
             return Ok(());
         }
+        tokio::time::sleep(PAUSE).await;
         tokio::select! {
-            () = tokio::time::sleep(INTERVAL) => {}
-            () = stop.as_mut() => return Ok(()),
+            outcome = watches.deployments.changed() => outcome?,
+            outcome = watches.replica_sets.changed() => outcome?,
+            outcome = watches.pods.changed() => outcome?,
+            () = tokio::time::sleep(REFRESH) => {}
+        }
+    }
+}
+
+struct Watches {
+    deployments: Watch,
+    replica_sets: Watch,
+    pods: Watch,
+}
+
+impl Watches {
+    /// Watches one namespace, or all of them.
+    async fn start(connection: &Connection, namespace: Option<&str>) -> Result<Self> {
+        let scope = namespace.map_or_else(String::new, |name| format!("namespaces/{name}/"));
+        let mut watches = Self {
+            deployments: connection.watch(&format!("/apis/apps/v1/{scope}deployments")),
+            replica_sets: connection.watch(&format!("/apis/apps/v1/{scope}replicasets")),
+            pods: connection.watch(&format!("/api/v1/{scope}pods")),
+        };
+        watches.deployments.changed().await?;
+        watches.replica_sets.changed().await?;
+        watches.pods.changed().await?;
+        Ok(watches)
+    }
+
+    fn of_kind(&self, kind: &str) -> &Watch {
+        match kind {
+            "Deployment" => &self.deployments,
+            "ReplicaSet" => &self.replica_sets,
+            _ => &self.pods,
         }
     }
 }
@@ -108,19 +144,24 @@ struct State {
     ready: bool,
 }
 
-async fn state(connection: &Connection, resource: &Resource, object: &Applied) -> Result<State> {
+async fn state(
+    connection: &Connection,
+    watches: &Watches,
+    resource: &Resource,
+    object: &Applied,
+) -> Result<State> {
     let name = &object.name;
-    let now = connection
-        .get(&resource.path(object.namespace.as_deref().unwrap_or_default(), name))
-        .await?;
+    let namespace = object.namespace.as_deref().unwrap_or_default();
     let title = format!("{}/{name}", object.kind.to_lowercase());
-    let ready = coracle::cli::is_ready(&resource.group_resource, &now);
+    let now = watches.of_kind(&object.kind).find(namespace, name);
+    let now = now.with_context(|| format!("{title} was deleted"))?;
+    let ready = coracle::cli::is_ready(&resource.group_resource, now);
     if object.kind == "Pod" {
-        let serves = coracle_api::typed::Pod(&now).is_ready();
+        let serves = Pod(now).is_ready();
         let text = if serves {
             "ready".to_owned()
         } else {
-            waiting(std::slice::from_ref(&now))
+            waiting(&[now])
         };
         return Ok(State { title, text, ready });
     }
@@ -129,7 +170,7 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
     let available = number(&now["status"]["availableReplicas"]);
     let mut text = format!("{available}/{desired} ready");
     if !ready {
-        let pods = pods_of(connection, &now).await?;
+        let pods = pods_of(Workload(now), watches.pods.objects())?;
         let mut detail = waiting(&pods);
         if detail.is_empty()
             && pods
@@ -137,10 +178,8 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
                 .any(|pod| pod["metadata"]["deletionTimestamp"].is_string())
         {
             // No container is waiting, so the rollout may be blocked on an old pod.
-            let [kind, namespace] = [&now["kind"], &now["metadata"]["namespace"]]
-                .map(|text| text.as_str().unwrap_or_default());
             detail = connection
-                .why(kind, namespace, name)
+                .why(&object.kind, namespace, name)
                 .await
                 .map(|found| found.cause)
                 .unwrap_or_default();
@@ -152,16 +191,21 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
     Ok(State { title, text, ready })
 }
 
-async fn pods_of(connection: &Connection, owner: &Value) -> Result<Vec<Value>> {
-    let namespace = owner["metadata"]["namespace"].as_str().unwrap_or("default");
-    let selector = &owner["spec"]["selector"];
-    let path = crate::connection::selected_pods(namespace, selector)?;
-    let list = connection.get(&path).await?;
-    Ok(list["items"].as_array().cloned().unwrap_or_default())
+fn pods_of<'a>(owner: Workload<'_>, pods: &'a [Value]) -> Result<Vec<&'a Value>> {
+    let selector = LabelSelector::of_workload(owner.spec().selector())?;
+    let is_selected = |pod: &&Value| {
+        let metadata = Pod(pod).metadata();
+        let mut labels = BTreeMap::new();
+        for (key, value) in metadata.labels().entries() {
+            labels.insert(key.to_owned(), value.to_owned());
+        }
+        metadata.namespace() == owner.metadata().namespace() && selector.matches(&labels)
+    };
+    Ok(pods.iter().filter(is_selected).collect())
 }
 
 /// The distinct waiting reasons of the pods' containers.
-fn waiting(pods: &[Value]) -> String {
+fn waiting(pods: &[&Value]) -> String {
     let mut reasons: Vec<&str> = Vec::new();
     for pod in pods {
         let statuses = ["initContainerStatuses", "containerStatuses"]
@@ -181,20 +225,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::connection::testing::Recorder;
 
-    #[tokio::test]
-    async fn the_pods_of_a_workload_are_selected_by_its_expressions_too() {
-        let server = Recorder::start(json!({"items": []})).await;
+    #[test]
+    fn the_pods_of_a_workload_are_selected_by_its_expressions_too() {
         let selector = json!({
             "matchLabels": {"app": "web"},
             "matchExpressions": [{"key": "tier", "operator": "In", "values": ["a", "b"]}],
         });
         let owner = json!({"metadata": {"namespace": "shop"}, "spec": {"selector": selector}});
-        pods_of(&server.connection, &owner).await.unwrap();
-        assert_eq!(
-            server.targets(),
-            ["/api/v1/namespaces/shop/pods?labelSelector=app%3Dweb%2Ctier%20in%20%28a%2Cb%29"]
-        );
+        let pod = |namespace: &str, tier: &str| {
+            let labels = json!({"app": "web", "tier": tier});
+            json!({"metadata": {"namespace": namespace, "labels": labels}})
+        };
+        let pods = [pod("shop", "a"), pod("shop", "c"), pod("other", "a")];
+        assert_eq!(pods_of(Workload(&owner), &pods).unwrap(), [&pods[0]]);
     }
 }

@@ -14,7 +14,6 @@ use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
 use coracle_api::json::{items, text};
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use self::existing::{CLAIM, Existing, is_workload, name_of, service_of};
 use super::object::collection;
@@ -35,8 +34,6 @@ use crate::terminal::{note, print_line};
 pub(super) const WAIT: Duration = Duration::from_mins(5);
 /// The longest wait that the server accepts.
 const WAIT_MAX: Duration = Duration::from_hours(1);
-/// How often pods are listed.
-const INTERVAL: Duration = Duration::from_millis(200);
 /// How often the reason for a wait is looked up.
 const EXPLANATION_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -296,12 +293,9 @@ impl<'a> Stack<'a> {
         timeout: Duration,
         condition: impl Fn(&[Value]) -> bool,
     ) -> Result<()> {
-        let deadline = Instant::now() + timeout;
         let path = self.list_of("Pod")?;
-        while !condition(items(&self.connection.get(&path).await?, "items")) {
-            ensure!(Instant::now() < deadline, "timed out after {timeout:?}");
-            tokio::time::sleep(INTERVAL).await;
-        }
+        let is_met = self.connection.until(&path, timeout, condition).await?;
+        ensure!(is_met, "timed out after {timeout:?}");
         Ok(())
     }
 

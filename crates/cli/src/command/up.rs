@@ -177,7 +177,7 @@ async fn apply_to_running(connection: &Connection, manifests: &Manifests) -> Res
     import(connection, manifests).await?;
     super::compose::start(connection, manifests.compose.as_ref()).await?;
     let applied = apply(connection, &manifests.objects).await?;
-    progress::until_ready(connection, &applied, std::future::pending()).await?;
+    progress::until_ready(connection, &applied).await?;
     print_access_hints(connection, connection.server(), None).await
 }
 
@@ -586,7 +586,7 @@ async fn serve(
             None => Some(applied.await?),
         };
         if let Some(applied) = applied {
-            progress::until_ready(&connection, &applied, std::future::pending()).await?;
+            progress::until_ready(&connection, &applied).await?;
         }
         let kubectl = written.as_ref().map(|written| (up, &*path, written));
         if let Err(error) = print_access_hints(&connection, &entry.server, kubectl).await {

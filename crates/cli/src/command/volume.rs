@@ -17,15 +17,13 @@ use coracle_routes::types::ClaimParameters;
 use coracle_volume::ReplicatedVolume;
 use http::Method;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::object::is_terminating;
 use crate::args::{Claim, Volume};
-use crate::connection::{self, Connection, encode};
+use crate::connection::{self, Connection, encode, list_of_one};
 use crate::terminal::{note, print_line};
 
 const MERGE: &str = "application/merge-patch+json";
-const POLL: Duration = Duration::from_millis(200);
 /// How long to wait for a new claim's volume, and for the old node to remove its directory.
 const SHORT_WAIT: Duration = Duration::from_secs(30);
 /// How often a request is tried while nodes keep changing the volume.
@@ -152,13 +150,28 @@ async fn finish_move(connection: &Connection, claim: &Claim, transfer: &Move) ->
 }
 
 /// Waits briefly for the former node to remove its directory, and returns the volume.
-async fn until_removed(connection: &Connection, claim: &Claim, mut volume: Value) -> Result<Value> {
-    let start_time = Instant::now();
-    while annotation(&volume, MOVED_FROM).is_some() && start_time.elapsed() < SHORT_WAIT {
-        tokio::time::sleep(POLL).await;
-        volume = volume_of(connection, claim).await?;
-    }
-    Ok(volume)
+async fn until_removed(connection: &Connection, claim: &Claim, volume: Value) -> Result<Value> {
+    let is_removed = |volume: &Value| annotation(volume, MOVED_FROM).is_none();
+    until_volume(connection, &volume, SHORT_WAIT, is_removed).await?;
+    volume_of(connection, claim).await
+}
+
+/// Waits until a volume meets a condition. Returns `false` on timeout, or if it is deleted.
+async fn until_volume(
+    connection: &Connection,
+    volume: &Value,
+    timeout: Duration,
+    condition: impl Fn(&Value) -> bool,
+) -> Result<bool> {
+    let name = PersistentVolume(volume).metadata().name();
+    let list = list_of_one(&format!("/api/v1/persistentvolumes/{}", encode(name)));
+    let mut exists = true;
+    let is_over = |found: &[Value]| {
+        exists = !found.is_empty();
+        found.iter().all(&condition)
+    };
+    let is_met = connection.until(&list, timeout, is_over).await?;
+    Ok(is_met && exists)
 }
 
 /// Rejects a node that would never perform a move, and a volume that already has one pending.
@@ -243,15 +256,19 @@ async fn wait(connection: &Connection, claim: &Claim, transfer: &Move) -> Result
 
 /// Waits until a request has succeeded or failed, and returns the volume.
 async fn until_ended(connection: &Connection, claim: &Claim, transfer: &Move) -> Result<Value> {
-    loop {
-        let volume = volume_of(connection, claim)
-            .await
-            .context("the operation continues without this command")?;
-        if PersistentVolume(&volume).pending_move().as_ref() != Some(transfer) {
-            return Ok(volume);
+    let has_ended =
+        |volume: &Value| PersistentVolume(volume).pending_move().as_ref() != Some(transfer);
+    let waiting = async {
+        let mut volume = volume_of(connection, claim).await?;
+        while !has_ended(&volume) {
+            until_volume(connection, &volume, Duration::MAX, has_ended).await?;
+            volume = volume_of(connection, claim).await?;
         }
-        tokio::time::sleep(POLL).await;
-    }
+        anyhow::Ok(volume)
+    };
+    waiting
+        .await
+        .context("the operation continues without this command")
 }
 
 fn claim_path(connection: &Connection, claim: &Claim) -> String {

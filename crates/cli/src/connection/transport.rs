@@ -26,6 +26,10 @@ use super::upload::{Upload, UploadBody};
 
 /// How long the TCP and TLS handshakes may take together, before the next member is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The silence after which TCP probes the server, and the time between the probes. Without them, a
+/// watch or a log would wait forever for a machine that has lost its power.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+const KEEPALIVE_PROBES: u32 = 3;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 type Outgoing = Either<Full<Bytes>, UploadBody>;
@@ -118,8 +122,7 @@ pub(super) struct HttpClient {
     endpoint: Endpoint,
     url: Uri,
     authority: Authority,
-    /// The connection of the last request. Commands poll, and would otherwise repeat the handshake
-    /// each time.
+    /// The connection of the last request, which saves the next one a handshake.
     idle: Mutex<Option<Sender>>,
 }
 
@@ -181,6 +184,9 @@ impl HttpClient {
         let mut connector = HttpConnector::new();
         connector.enforce_http(false);
         connector.set_nodelay(true);
+        connector.set_keepalive(Some(KEEPALIVE));
+        connector.set_keepalive_interval(Some(KEEPALIVE));
+        connector.set_keepalive_retries(Some(KEEPALIVE_PROBES));
         let stream = connector.oneshot(self.url.clone()).await?.into_inner();
         if self.url.scheme() == Some(&Scheme::HTTP) {
             return handshake(stream).await;

@@ -9,9 +9,7 @@ use coracle_api::storage::claim_name;
 use coracle_api::typed::Pod;
 use http::Method;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
-use super::INTERVAL;
 use crate::connection::{Connection, encode, parse_json};
 use crate::terminal::note;
 
@@ -52,29 +50,26 @@ pub(super) async fn drain(connection: &Connection, node: &str, claims: &[String]
         pods.iter()
             .any(|it| it["metadata"]["uid"] == pod["metadata"]["uid"])
     };
-    let deadline = Instant::now() + EXIT_TIMEOUT;
-    while pods_using(connection, node, claims)
-        .await?
-        .iter()
-        .any(was_deleted)
-    {
-        ensure!(
-            Instant::now() < deadline,
-            "some have not exited within {} s",
-            EXIT_TIMEOUT.as_secs()
-        );
-        tokio::time::sleep(INTERVAL).await;
-    }
+    let have_exited = |active: &[Value]| !active.iter().any(was_deleted);
+    let list = active_pods(node);
+    ensure!(
+        connection.until(&list, EXIT_TIMEOUT, have_exited).await?,
+        "some have not exited within {} s",
+        EXIT_TIMEOUT.as_secs()
+    );
     Ok(())
 }
 
-async fn pods_using(connection: &Connection, node: &str, claims: &[String]) -> Result<Vec<Value>> {
+/// Returns the path that lists the pods that may be running on a node.
+fn active_pods(node: &str) -> String {
     // A pod that is still reported as pending may already be running.
     let is_active = "status.phase!=Succeeded,status.phase!=Failed";
     let selector = encode(&format!("spec.nodeName={node},{is_active}"));
-    let list = connection
-        .get(&format!("/api/v1/pods?fieldSelector={selector}"))
-        .await?;
+    format!("/api/v1/pods?fieldSelector={selector}")
+}
+
+async fn pods_using(connection: &Connection, node: &str, claims: &[String]) -> Result<Vec<Value>> {
+    let list = connection.get(&active_pods(node)).await?;
     let uses_claim = |pod: &&Value| {
         let metadata = Pod(pod).metadata();
         let volumes = Pod(pod).spec().volumes();

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use coracle_api::json::items;
 use coracle_routes::table::PruneImages;
 use coracle_routes::types::{ImageRecord, PruneParameters};
-use tokio::time::Instant;
+use serde_json::Value;
 
 use super::name_of;
 use crate::args::WorkloadOptions;
@@ -21,7 +20,6 @@ use crate::terminal::{note, print_line};
 
 /// How long the pods of a deleted workload may take to go. Most have a grace period of 30 seconds.
 const DELETION_WAIT: Duration = Duration::from_secs(40);
-const DELETION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A file, a directory or a locally built image that is ready to import.
 pub(crate) struct Program {
@@ -194,12 +192,9 @@ pub(super) async fn remove_after_deletion(
         if images.is_empty() {
             return Ok(());
         }
-        let deadline = Instant::now() + DELETION_WAIT;
         for path in lists {
-            while !items(&connection.get(path).await?, "items").is_empty() {
-                ensure!(Instant::now() < deadline, "their pods are still stopping");
-                tokio::time::sleep(DELETION_INTERVAL).await;
-            }
+            let are_gone = connection.until(path, DELETION_WAIT, <[Value]>::is_empty);
+            ensure!(are_gone.await?, "their pods are still stopping");
         }
         remove_if_unused(connection, images).await.map(drop)
     };

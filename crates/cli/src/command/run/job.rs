@@ -1,13 +1,12 @@
 //! `coracle run --job`: runs a program once. Standard output gets only the program's log.
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use coracle_api::json::items;
 use coracle_routes::OUTPUT_BYTES_HEADER;
 use http::Method;
 use serde_json::Value;
 
 use super::images::{self, Program};
-use super::workload::{CLAIM, INTERVAL, Patience, Workload};
+use super::workload::{CLAIM, Patience, Workload};
 use crate::command::image;
 use crate::command::object::{Object, collection};
 use crate::connection::{Connection, encode};
@@ -106,9 +105,10 @@ async fn follow(
 ) -> Result<i64> {
     let mut patience = Patience::new(note);
     let mut has_printed = false;
+    let mut watch = connection.watch(pods);
+    watch.changed().await?;
     loop {
-        let list = connection.get(pods).await?;
-        let pod = items(&list, "items").first().unwrap_or(&Value::Null);
+        let pod = watch.objects().first().unwrap_or(&Value::Null);
         let state = &pod["status"]["containerStatuses"][0]["state"];
         let exit_code = state["terminated"]["exitCode"].as_i64();
         if !has_printed && (exit_code.is_some() || state["running"].is_object()) {
@@ -137,7 +137,7 @@ async fn follow(
                 bail!("{job} did not finish: {}", explanation.cause);
             }
         }
-        tokio::time::sleep(INTERVAL).await;
+        patience.until_next_look(&mut watch).await?;
     }
 }
 

@@ -18,7 +18,7 @@ use super::volumes::{ClaimMount, ImageVolumes};
 use crate::args::WorkloadOptions;
 use crate::command::object::{Object, collection};
 use crate::command::{image, up, why};
-use crate::connection::{Connection, encode};
+use crate::connection::{Connection, Watch, encode, list_of_one};
 use crate::docker::LocalImage;
 use crate::image_volumes::is_claim_of;
 use crate::manifest;
@@ -31,8 +31,9 @@ pub(super) const CLAIM: &str = "PersistentVolumeClaim";
 const KINDS: [&str; 3] = ["Deployment", "Service", "Ingress"];
 /// The port of a program whose image exposes none.
 const PORT: u16 = 8080;
-/// How often a starting workload is polled.
-pub(super) const INTERVAL: Duration = Duration::from_millis(50);
+/// The first and the longest pause between two explanations of an object that does not change.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// How long a state must last before it is reported to the user.
 const QUIET: Duration = Duration::from_secs(3);
 /// How long the pods may be failing in total.
@@ -352,6 +353,8 @@ impl<'a> Workload<'a> {
     pub(crate) async fn becomes_ready(&self, connection: &Connection) -> Result<bool> {
         let namespace = self.namespace;
         let mut patience = Patience::new(print_line);
+        let deployment = Object::new("Deployment", namespace, &self.name)?;
+        let mut watch = connection.watch(&list_of_one(deployment.path()));
         loop {
             let mut explanation = connection.why("deployment", namespace, &self.name).await?;
             if explanation.verdict == Verdict::Healthy {
@@ -368,7 +371,7 @@ impl<'a> Workload<'a> {
                 why::note_namespace(connection, namespace, &explanation);
                 return Ok(false);
             }
-            tokio::time::sleep(INTERVAL).await;
+            patience.until_next_look(&mut watch).await?;
         }
     }
 
@@ -412,6 +415,7 @@ pub(super) struct Patience {
     report: fn(&str),
     began: Instant,
     last_look: Instant,
+    pause: Duration,
     failing: Duration,
     cause: String,
     unreported_since: Option<Instant>,
@@ -423,10 +427,22 @@ impl Patience {
             report,
             began: Instant::now(),
             last_look: Instant::now(),
+            pause: FIRST_PAUSE,
             failing: Duration::ZERO,
             cause: String::new(),
             unreported_since: None,
         }
+    }
+
+    /// Waits for a change, but not for long: an explanation also has facts that no watch reports,
+    /// such as the progress of a pull.
+    pub(super) async fn until_next_look(&mut self, watch: &mut Watch) -> Result<()> {
+        let Ok(changed) = tokio::time::timeout(self.pause, watch.changed()).await else {
+            self.pause = LONGEST_PAUSE.min(self.pause * 2);
+            return Ok(());
+        };
+        self.pause = FIRST_PAUSE;
+        changed
     }
 
     /// Takes the latest explanation, and returns whether to give up.

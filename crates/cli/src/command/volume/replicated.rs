@@ -14,9 +14,8 @@ use coracle_volume::{ReplicatedVolume, placement_annotations};
 use http::Method;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
-use super::{MERGE, POLL, annotate, bound_volume};
+use super::{MERGE, annotate, bound_volume, until_volume};
 use crate::args::Claim;
 use crate::command::claims;
 use crate::connection::{self, Connection, encode};
@@ -199,20 +198,17 @@ pub(super) async fn revive(claim: &Claim, revival: Revival) -> Result<()> {
     let revived = current.placement.revive(&node, &current.observed);
     let revived = revived.with_context(refused)?;
     annotate(&connection, &volume, placement_annotations(&revived)).await?;
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
-    loop {
-        let volume = bound_volume(&connection, claim).await?;
-        if Inspected::read(&connection, &volume).await?.is_available() {
-            print_line(&format!("The claim {name} is revived on node {node}."));
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "the copy on {node} has not started yet; see `coracle why pvc/{name} -n {}`",
-            claim.namespace.on(&connection)
-        );
-        tokio::time::sleep(POLL).await;
-    }
+    let nodes = connection.get(NODES).await?;
+    let nodes = coracle_api::json::items(&nodes, "items");
+    let is_available =
+        |volume: &Value| Inspected::of(volume, nodes).is_some_and(|it| it.is_available());
+    ensure!(
+        until_volume(&connection, &volume, CHANGE_TIMEOUT, is_available).await?,
+        "the copy on {node} has not started yet; see `coracle why pvc/{name} -n {}`",
+        claim.namespace.on(&connection)
+    );
+    print_line(&format!("The claim {name} is revived on node {node}."));
+    Ok(())
 }
 
 /// Returns the node of the one copy that a volume can be revived from.
@@ -303,20 +299,24 @@ impl Removal {
         let path = format!("{NODES}/{}", encode(node));
         let patch = json!({"metadata": {"annotations": {RELEASE_COPIES: "true"}}});
         connection.json(Method::PATCH, &path, MERGE, &patch).await?;
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
-        loop {
-            let mut left = volumes_on(connection, node).await?;
-            left.retain(|volume| self.to_release.contains(&volume.title));
-            let Some(volume) = left.first() else {
-                return Ok(());
-            };
-            ensure!(
-                Instant::now() < deadline,
-                "the member was not removed, because {node} still has a copy of {}; see the claim's Events, \
-                 and run this command again, or keep the member: kubectl annotate node {node} {RELEASE_COPIES}-",
-                volume.title
+        let mut left = None;
+        let are_released = |volumes: &[Value]| {
+            let volumes = volumes.iter().filter_map(|it| Inspected::of(it, &[]));
+            let held = volumes.filter(|it| it.placement.copy_on(node).is_some());
+            left = held
+                .map(|it| it.title)
+                .find(|title| self.to_release.contains(title));
+            left.is_none()
+        };
+        connection
+            .until(VOLUMES, CHANGE_TIMEOUT, are_released)
+            .await?;
+        if let Some(title) = left {
+            bail!(
+                "the member was not removed, because {node} still has a copy of {title}; see the claim's Events, \
+                 and run this command again, or keep the member: kubectl annotate node {node} {RELEASE_COPIES}-"
             );
-            tokio::time::sleep(POLL).await;
         }
+        Ok(())
     }
 }

@@ -13,17 +13,16 @@ use coracle_routes::table::{GetSettings, UPLOAD_PIECE_BYTES_MAX, UploadVolume};
 use coracle_routes::types::UploadParameters;
 use http::Method;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::kept::{Inventory, Wanted};
 use super::{
-    MERGE, POLL, SHORT_WAIT, annotation, check, claim_path, current_node, find_claim, new_id,
-    real_nodes, request_move, volume_of, wait,
+    MERGE, SHORT_WAIT, annotation, check, claim_path, current_node, find_claim, new_id, real_nodes,
+    request_move, until_volume, volume_of, wait,
 };
 use crate::args::{Claim, VolumeRestore};
 use crate::command::object::is_terminating;
 use crate::command::snapshot::backup_key_on;
-use crate::connection::{self, Connection, encode};
+use crate::connection::{self, Connection, encode, list_of_one};
 use crate::terminal::print_line;
 
 /// Where a tar archive has the word `ustar`.
@@ -341,30 +340,38 @@ async fn bind(
             .json(Method::POST, &path, "application/json", &object)
             .await?;
     }
-    let start_time = Instant::now();
-    loop {
-        match volume_of(connection, claim).await {
-            // Wait until the node has finished its own writes to the new volume, which would
-            // conflict with the restore request.
-            Ok(volume)
-                if (annotation(&volume, DIRECTORY).is_some()
-                    || PersistentVolume(&volume).replicated_handle().is_some())
-                    && volume["status"]["phase"] == "Bound" =>
-            {
-                // The volume has inherited the annotation. Remove it from the claim, so that a copy
-                // of the claim's manifest does not wait for a restore.
-                let patch = json!({"metadata": {"annotations": {RESTORE_PENDING: null}}});
-                return connection
-                    .json(Method::PATCH, &claim_path(connection, claim), MERGE, &patch)
-                    .await
-                    .map(drop);
-            }
-            _ if start_time.elapsed() < SHORT_WAIT => tokio::time::sleep(POLL).await,
-            _ => bail!(
-                "no volume was provisioned for the claim; see `coracle why pvc/{} -n {}`",
-                claim.name,
-                claim.namespace.on(connection)
-            ),
-        }
+    ensure!(
+        becomes_provisioned(connection, claim).await?,
+        "no volume was provisioned for the claim; see `coracle why pvc/{} -n {}`",
+        claim.name,
+        claim.namespace.on(connection)
+    );
+    // The volume has inherited the annotation. Remove it from the claim, so that a copy of the
+    // claim's manifest does not wait for a restore.
+    let patch = json!({"metadata": {"annotations": {RESTORE_PENDING: null}}});
+    connection
+        .json(Method::PATCH, &claim_path(connection, claim), MERGE, &patch)
+        .await
+        .map(drop)
+}
+
+/// Waits until the node has finished its own writes to a claim's new volume, which would conflict
+/// with the restore request.
+async fn becomes_provisioned(connection: &Connection, claim: &Claim) -> Result<bool> {
+    let list = list_of_one(&claim_path(connection, claim));
+    let has_volume = |found: &[Value]| {
+        let mut claims = found.iter().map(PersistentVolumeClaim);
+        claims.any(|claim| claim.status().phase() == "Bound")
+    };
+    if !connection.until(&list, SHORT_WAIT, has_volume).await? {
+        return Ok(false);
     }
+    let is_provisioned = |volume: &Value| {
+        let typed = PersistentVolume(volume);
+        let has_place =
+            annotation(volume, DIRECTORY).is_some() || typed.replicated_handle().is_some();
+        has_place && typed.status().phase() == "Bound"
+    };
+    let volume = volume_of(connection, claim).await?;
+    until_volume(connection, &volume, SHORT_WAIT, is_provisioned).await
 }

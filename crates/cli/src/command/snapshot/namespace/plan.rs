@@ -12,18 +12,16 @@ use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::typed::{AnyObject, PersistentVolume, PersistentVolumeClaim};
 use coracle_routes::table::{GetValue, ListImages};
 use serde_json::Value;
-use tokio::time::Instant;
 
 use super::Target;
 use crate::args::Existing;
 use crate::command::object::is_terminating;
 use crate::command::snapshot::objects::{self, Stage, title};
-use crate::connection::{self, encode};
+use crate::connection::{self, encode, list_of_one};
 use crate::terminal::note;
 
 /// How long to wait for a namespace that is being deleted. Its pods usually have 30 s to stop.
 const DELETION_WAIT: Duration = Duration::from_mins(2);
-const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(super) struct Plan<'a> {
@@ -261,23 +259,20 @@ async fn find_lasting(target: Target<'_>, saved: &SavedObject) -> Result<Option<
 
 async fn until_deletion_ends(target: Target<'_>, namespace: &SavedObject) -> Result<()> {
     let name = target.namespace;
-    let mut start = None;
-    while target
-        .find(namespace)
-        .await?
-        .as_ref()
-        .is_some_and(is_terminating)
-    {
-        let start = start.get_or_insert_with(|| {
-            note(&format!("Waiting until the old namespace {name} is gone."));
-            Instant::now()
-        });
-        ensure!(
-            start.elapsed() < DELETION_WAIT,
-            "nothing was restored, because the namespace is still being deleted; see `kubectl describe namespace {name}`"
-        );
-        tokio::time::sleep(POLL).await;
+    let present = target.find(namespace).await?;
+    if !present.as_ref().is_some_and(is_terminating) {
+        return Ok(());
     }
+    note(&format!("Waiting until the old namespace {name} is gone."));
+    let list = list_of_one(&target.path(namespace));
+    let is_gone = |found: &[Value]| !found.iter().any(is_terminating);
+    ensure!(
+        target
+            .connection
+            .until(&list, DELETION_WAIT, is_gone)
+            .await?,
+        "nothing was restored, because the namespace is still being deleted; see `kubectl describe namespace {name}`"
+    );
     Ok(())
 }
 
