@@ -644,10 +644,19 @@ pub(crate) fn parse_json(code: u16, body: &[u8]) -> Result<Value> {
     if (200..300).contains(&code) {
         return Ok(value);
     }
-    match value["message"].as_str() {
-        Some(message) => bail!("{message}"),
-        None => bail!("the server returned status {code}"),
-    }
+    let message = match value["message"].as_str() {
+        Some(message) => message.to_owned(),
+        None => format!("the server returned status {code}"),
+    };
+    Err(Refusal { code, message }.into())
+}
+
+/// A response that reports a failure.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Refusal {
+    pub(crate) code: u16,
+    message: String,
 }
 
 /// Percent-encodes a name in a path, or a query value.

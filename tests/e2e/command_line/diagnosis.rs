@@ -1,17 +1,21 @@
 //! What `why`, `status`, `list` and `logs` say about real programs and real restarts.
 
 use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::thread;
 
 use serde_json::json;
 
 use crate::command_line::develop::until_contains;
-use crate::harness::{Cluster, Guest, machines, program, sockets_program};
+use crate::harness::{Cluster, Guest, eventually, machines, program, sockets_program};
 use crate::tests;
 
 tests! {
     a_guest_that_listens_only_on_loopback_is_named_by_every_command: [WasmTargets],
     a_crash_outlasts_a_restart_of_the_member_which_is_no_failure: [],
     following_all_pods_includes_those_that_start_later: [],
+    following_all_pods_resumes_after_a_cut_without_losing_or_repeating_lines: [],
     two_machines_that_join_at_once_do_not_warn_about_each_other: [Members(3)],
 }
 
@@ -104,6 +108,62 @@ fn following_all_pods_includes_those_that_start_later() {
     until_contains("found 1 greetings in [pod/api-", greetings);
     cluster.scale("deployment/api", 3);
     until_contains("found 3 greetings", greetings);
+}
+
+fn following_all_pods_resumes_after_a_cut_without_losing_or_repeating_lines() {
+    let cluster = Cluster::up();
+    // The lines of one write have the same time.
+    let chatty = Guest::new().print("one\ntwo\nthree\n").sleep(20).forever();
+    cluster.import("chatty:1", &chatty.wat());
+    cluster.create_deployment("api", "chatty:1");
+    let config = fs::read_to_string(cluster.kubeconfig()).expect("the kubeconfig can be read");
+    cluster.write(
+        "cut",
+        &config.replace(&cluster.address(), &cutting_proxy(&cluster)),
+    );
+    let file = |name: &str| File::create(cluster.path(name)).expect("a file is created");
+    let read = |name: &str| fs::read_to_string(cluster.path(name)).unwrap_or_default();
+    let logs = ["logs", "api", "--all-pods", "--timestamps"];
+    let mut command = program(cluster.directory());
+    command
+        .args(logs)
+        .arg("--follow")
+        .env("KUBECONFIG", cluster.path("cut"));
+    command.stdout(file("output")).stderr(file("notes"));
+    let _following = Following(command.spawn().expect("coracle runs"));
+
+    until_contains("The log of pod", || read("notes"));
+    let at_the_cut = read("output").len();
+    let output = eventually("later lines arrive", || {
+        let output = read("output");
+        (output.len() > at_the_cut + 1000)
+            .then_some(output)
+            .ok_or_else(|| read("notes"))
+    });
+    assert!(cluster.coracle(&logs).ok().starts_with(&output), "{output}");
+}
+
+/// Returns the address of a proxy that cuts each connection, and each one later than the last.
+fn cutting_proxy(cluster: &Cluster) -> String {
+    let listener = TcpListener::bind((cluster.ip(), 0)).expect("a port is free");
+    let address = listener.local_addr().expect("the listener has an address");
+    let member = cluster.address();
+    let forward = |from: TcpStream, mut to: TcpStream, bytes: u64| {
+        thread::spawn(move || {
+            let _ = io::copy(&mut from.take(bytes), &mut to);
+            let _ = to.shutdown(Shutdown::Both);
+        });
+    };
+    thread::spawn(move || -> io::Result<()> {
+        for number in 2..100 {
+            let (client, _) = listener.accept()?;
+            let server = TcpStream::connect(&member)?;
+            forward(client.try_clone()?, server.try_clone()?, u64::MAX);
+            forward(server, client, number * 10_000);
+        }
+        Ok(())
+    });
+    address.to_string()
 }
 
 fn two_machines_that_join_at_once_do_not_warn_about_each_other() {

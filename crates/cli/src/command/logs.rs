@@ -1,13 +1,15 @@
 //! `coracle logs`: like `kubectl logs`, but can also show the first failed instance of a container
 //! and the last five that terminated, and merges the logs of a workload's pods by time.
 
+pub(super) mod follow;
 pub(super) mod together;
 
 use anyhow::{Context as _, Result};
 use coracle_api::json::items;
 use coracle_api::typed::{ContainerStatus, Pod};
 
-use self::together::{Prefixed, Selection};
+use self::follow::Prefixed;
+use self::together::Selection;
 use super::object::Object;
 use crate::args::Logs;
 use crate::connection::{self, Connection, encode};
@@ -25,25 +27,19 @@ pub(crate) async fn run(logs: Logs) -> Result<()> {
 async fn print_all_pods(connection: Connection, logs: Logs) -> Result<()> {
     let namespace = logs.namespace.on(&connection);
     let object = Object::named(&connection, namespace, &logs.pod).await?;
-    let mut selection = Selection {
+    let selection = Selection {
         pods: pods_of(&connection, namespace, &object).await?,
         container: logs.container,
-        parameters: String::new(),
+        timestamps: logs.timestamps,
         tail: logs.tail,
     };
     if logs.follow {
         // A missing permission is an error, whereas a later failure is retried.
         connection.get(&selection.pods).await?;
-        selection.parameters = format!("&timestamps={}", logs.timestamps);
-        together::follow(connection, selection, Prefixed::new).await;
+        follow::follow(connection, selection, Prefixed::boxed).await;
         return Ok(());
     }
     for line in together::merged(&connection, &selection).await? {
-        let line = if logs.timestamps {
-            line.with_time()
-        } else {
-            line.plain()
-        };
         if !write(line.as_bytes()) {
             break;
         }

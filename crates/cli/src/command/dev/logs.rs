@@ -1,7 +1,8 @@
 //! Prints the logs of the project's pods, with backtraces cut down to the project's own code.
 //! `coracle logs` has them in full.
 
-use crate::command::logs::together::{self, Format, Selection};
+use crate::command::logs::follow::{self, Format};
+use crate::command::logs::together::Selection;
 use crate::connection::Connection;
 
 /// Ends the line with which the node begins a backtrace.
@@ -29,7 +30,7 @@ pub(super) async fn follow(connection: Connection, pods: String) {
         pods,
         ..Selection::default()
     };
-    together::follow(connection, selection, |_| ShortBacktraces::default()).await;
+    follow::follow(connection, selection, |_| Box::<ShortBacktraces>::default()).await;
 }
 
 #[derive(Default)]
