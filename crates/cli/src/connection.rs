@@ -27,7 +27,7 @@ use http_body_util::BodyExt as _;
 use serde_json::Value;
 
 use crate::args::ClusterSelector;
-use crate::kubeconfig::{self, Entry, UserContext};
+use crate::kubeconfig::{self, Entry, Owner, UserContext};
 use crate::terminal::note;
 use crate::{caller, server_file};
 use transport::{Body, Content, HttpClient, SendError, Transport};
@@ -177,13 +177,14 @@ pub(crate) async fn select_known(selector: &ClusterSelector) -> Result<Option<Se
 }
 
 /// Returns the namespace for a command without `--namespace`. As in kubectl, that is the namespace
-/// of the kubeconfig's context. A cluster that is selected by its data directory has no context.
+/// of the cluster's context, however the command selects the cluster.
 pub(crate) fn default_namespace(selector: &ClusterSelector) -> Result<String> {
-    if selector.data_dir.is_some() {
-        return Ok(DEFAULT_NAMESPACE.into());
-    }
-    let path = kubeconfig::path(selector.kubeconfig.as_deref())?;
-    Ok(kubeconfig::namespace(&path)?.unwrap_or_else(|| DEFAULT_NAMESPACE.into()))
+    let file = selector.kubeconfig.as_deref();
+    let namespace = match selector.data_dir.as_deref() {
+        Some(directory) => kubeconfig::namespace_for(file, &Owner::new(Some(directory))),
+        None => kubeconfig::namespace(&kubeconfig::path(file)?)?,
+    };
+    Ok(namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.into()))
 }
 
 /// Warns if the user's certificate expires soon, and fails if it has expired. A member would only

@@ -338,6 +338,13 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
         replaced = Some(current.clone()).filter(|current| !current.is_empty());
         config.insert("current-context".into(), context.as_str().into());
     }
+    // A new cluster does not have the namespace of the one whose name it takes over.
+    if owner_of(&config, &context).is_some_and(|former| former != *owner)
+        && !entry_in(&config, &context)
+            .is_some_and(|former| former.ca_certificate == entry.ca_certificate)
+    {
+        put(&mut config, &context, "contexts", "context", None)?;
+    }
     let servers = if entry.servers.is_empty() {
         vec![entry.server.clone()]
     } else {
@@ -541,11 +548,6 @@ pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
     }
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
-    if let Some(namespace) = namespace_of(&config, context) {
-        crate::terminal::note(&format!(
-            "The context {context} is removed with its namespace. To set it again after the next start: kubectl config set-context {context} --namespace {namespace}"
-        ));
-    }
     let replaced = replaced_by(&config, context);
     for (list, field) in [
         ("clusters", "cluster"),
@@ -602,12 +604,30 @@ pub(crate) fn namespace(path: &Path) -> Result<Option<String>> {
         Some((name, _)) if !user::is_selected(&config) => name.as_str(),
         _ => CONTEXT,
     };
-    let current = text(&config, "current-context");
-    let cluster = |name| named(&config, "contexts", "context", name)?.get("cluster");
+    Ok(namespace_in_cluster(&config, context))
+}
+
+/// Like [`namespace`], but for the cluster of an owner. Such a cluster is reached without the file,
+/// so one that cannot be read names no namespace.
+pub(crate) fn namespace_for(file: Option<&Path>, owner: &Owner) -> Option<String> {
+    let config = read(&path(file).ok()?).ok()?;
+    let mut contexts = names(&config, "contexts").into_iter();
+    let context = contexts.find(|name| owner_of(&config, name).as_ref() == Some(owner))?;
+    namespace_in_cluster(&config, context)
+}
+
+fn namespace_in_cluster(config: &Map<String, Value>, context: &str) -> Option<String> {
+    let current = text(config, "current-context");
+    let cluster = |name| named(config, "contexts", "context", name)?.get("cluster");
     // People keep a context for each namespace of a cluster, and switch between them.
     let is_same_cluster = cluster(context).is_some() && cluster(context) == cluster(current);
     let context = if is_same_cluster { current } else { context };
-    Ok(namespace_of(&config, context).map(str::to_owned))
+    namespace_of(config, context).map(str::to_owned)
+}
+
+/// Returns whether the user has given a context a namespace.
+pub(crate) fn has_namespace(path: &Path, context: &str) -> bool {
+    read(path).is_ok_and(|config| namespace_of(&config, context).is_some())
 }
 
 fn namespace_of<'a>(config: &'a Map<String, Value>, context: &str) -> Option<&'a str> {

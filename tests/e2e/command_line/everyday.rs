@@ -20,7 +20,7 @@ tests! {
     a_suggested_command_names_the_default_namespace_if_the_context_has_another: [Kubectl],
     a_key_is_stored_in_the_namespace_of_the_context: [Kubectl],
     the_current_context_chooses_the_namespace_if_it_leads_to_the_same_cluster: [Kubectl],
-    the_context_keeps_its_namespace_after_a_crash_and_down_says_how_to_restore_it: [Kubectl],
+    up_and_apply_use_the_same_namespace_also_after_a_crash_and_after_down: [Kubectl],
 }
 
 /// Stops the background process on drop, even after a failed assertion.
@@ -273,7 +273,7 @@ fn a_user_works_in_their_own_namespace_without_naming_it() {
 fn a_suggested_command_names_the_default_namespace_if_the_context_has_another() {
     let cluster = in_the_namespace_shop();
     let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
-    for option in ["-n default", "--data-dir data"] {
+    for option in ["-n default", "-n default --data-dir data"] {
         let ran = coracle(&format!("{RUN_EXAMPLE} {option}")).ok();
         assert!(ran.ends_with("coracle delete web -n default\n"), "{ran}");
     }
@@ -298,16 +298,30 @@ fn the_current_context_chooses_the_namespace_if_it_leads_to_the_same_cluster() {
     }
 }
 
-fn the_context_keeps_its_namespace_after_a_crash_and_down_says_how_to_restore_it() {
+fn up_and_apply_use_the_same_namespace_also_after_a_crash_and_after_down() {
     let mut cluster = in_the_namespace_shop();
     cluster.kill();
     cluster.start(&[]);
     let namespace = cluster.kubectl("config view --minify -o jsonpath={..namespace}");
     assert_eq!(namespace, "shop");
 
-    let down = format!("{:?}", cluster.coracle(&["down"]));
-    assert!(
-        down.contains("set-context coracle --namespace shop"),
-        "{down}"
+    let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>()).ok();
+    cluster.write(
+        "z.yaml",
+        "---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: z}}",
     );
+    for command in ["up", "apply"] {
+        coracle(&format!("{command} -f z.yaml --data-dir data"));
+        cluster.kubectl("delete configmap z -n shop");
+    }
+    coracle("down");
+    cluster.wait_for_exit();
+    let file = cluster.path("z.yaml");
+    cluster.start(&["-f", &file.to_string_lossy()]);
+    cluster.kubectl("get configmap z -n shop");
+
+    cluster
+        .coracle(&["down", "--data-dir", "data", "--delete-data", "--yes"])
+        .ok();
+    assert_eq!(cluster.kubectl("config get-contexts -o name"), "");
 }

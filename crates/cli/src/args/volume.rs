@@ -122,9 +122,9 @@ pub(crate) struct VolumeExport {
     /// The tar archive to create, or - for stdout
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: PathBuf,
-    /// The claim's namespace
-    #[arg(short, long, default_value = "default")]
-    pub(crate) namespace: String,
+    /// The claim's namespace. Defaults to that of the kubeconfig's context, or `default`
+    #[arg(short, long)]
+    pub(crate) namespace: Option<String>,
     /// The data directory of the member that has the copy
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,

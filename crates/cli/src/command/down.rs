@@ -93,7 +93,10 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         };
         problems = stop(entry, data_dir.as_deref(), scope).await?;
     }
-    if let Some(context) = context {
+    // The context is the only record of its namespace, which must still apply after the next start.
+    let keeps_data = data_dir.is_some() && !down.delete_data;
+    let is_needed = |context: &str| keeps_data && kubeconfig::has_namespace(&path, context);
+    if let Some(context) = context.filter(|context| !is_needed(context)) {
         full_disk::tolerate(
             kubeconfig::remove(&path, &context),
             &path,

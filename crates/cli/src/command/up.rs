@@ -78,7 +78,8 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         );
     }
     // Read the manifests first, so that a broken file fails before anything starts.
-    let manifests = manifest::read_with_compose(&up.manifests, &ComposeOptions::default()).await?;
+    let mut manifests =
+        manifest::read_with_compose(&up.manifests, &ComposeOptions::default()).await?;
     if let Some(project) = &manifests.compose {
         super::compose::check(project)?;
     }
@@ -90,6 +91,10 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
     data_dir
         .as_deref()
         .map_or(Ok(()), connection::check_data_dir)?;
+    let owner = Owner::new(data_dir.as_deref());
+    if let Some(namespace) = kubeconfig::namespace_for(up.selector.kubeconfig.as_deref(), &owner) {
+        manifests.set_default_namespace(&namespace)?;
+    }
     if let Some(directory) = &data_dir
         && let Some((_, connection)) = server_file::running(directory).await?
     {

@@ -9,7 +9,8 @@ use coracle_volume::{DamagedFile, Mount};
 
 use crate::args::VolumeExport;
 use crate::command::claims;
-use crate::connection;
+use crate::connection::{self, DEFAULT_NAMESPACE};
+use crate::kubeconfig::{self, Owner};
 use crate::output::Destination;
 use crate::terminal::note;
 
@@ -61,11 +62,14 @@ fn find_copy(export: &VolumeExport) -> Result<PathBuf> {
         .name
         .as_ref()
         .context("name a claim, or pass --copy")?;
-    let claim = format!("{}/{name}", export.namespace);
     let data_dir = export
         .data_dir
         .clone()
         .map_or_else(connection::default_data_dir, Ok)?;
+    let of_context = || kubeconfig::namespace_for(None, &Owner::new(Some(&data_dir)));
+    let namespace = export.namespace.clone().or_else(of_context);
+    let namespace = namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
+    let claim = format!("{namespace}/{name}");
     let (copies, local): (Vec<_>, Vec<_>) = local_volumes(&data_dir)
         .context("pass the member's data directory to --data-dir")?
         .into_iter()
