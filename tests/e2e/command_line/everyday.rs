@@ -1,6 +1,8 @@
 //! Everyday use of the CLI alone: a background cluster, a served program, a failure and its
 //! explanation.
 
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::process::Command;
 
 use serde_json::json;
@@ -14,6 +16,7 @@ tests! {
     a_cluster_in_the_background_serves_a_file_and_explains_a_failure: [],
     a_run_removes_only_the_unused_images_of_its_own_program: [],
     a_backup_can_be_restored_after_its_key_was_rotated_and_its_cluster_deleted: [],
+    a_kubeconfig_that_root_writes_in_a_home_belongs_to_its_user: [Root],
     dollar_signs_reach_a_program_as_they_were_typed: [],
     a_manifest_goes_into_the_namespace_of_the_context_unless_it_names_another: [Kubectl],
     a_user_works_in_their_own_namespace_without_naming_it: [],
@@ -196,6 +199,31 @@ fn a_backup_can_be_restored_after_its_key_was_rotated_and_its_cluster_deleted() 
     coracle("keys rotate --data-dir data").ok();
     coracle("down --data-dir data --delete-data --yes").ok();
     coracle(restore).ok();
+}
+
+fn a_kubeconfig_that_root_writes_in_a_home_belongs_to_its_user() {
+    let cluster = Cluster::up();
+    let write = |file: &str| {
+        cluster
+            .coracle(&["kubeconfig", "--data-dir", "data", "--kubeconfig", file])
+            .ok()
+    };
+    let owner = |name: &str| {
+        let found = fs::metadata(cluster.path(name)).unwrap();
+        [found.uid(), found.gid()]
+    };
+    fs::create_dir(cluster.path("home")).unwrap();
+    chown(cluster.path("home"), Some(4321), Some(4322)).unwrap();
+    for _ in 0..2 {
+        write("home/.kube/config");
+        assert_eq!(owner("home/.kube"), [4321, 4322]);
+        assert_eq!(owner("home/.kube/config"), [4321, 4322]);
+    }
+    write("own");
+    assert_eq!(owner("own"), owner("."));
+    chown(cluster.path("own"), Some(4321), None).unwrap();
+    write("own");
+    assert_eq!(owner("own")[0], 4321, "a file keeps its owner anywhere");
 }
 
 fn dollar_signs_reach_a_program_as_they_were_typed() {

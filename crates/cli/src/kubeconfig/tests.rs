@@ -72,44 +72,6 @@ fn a_new_kubeconfig_has_coracle_as_its_current_context() {
     }
 }
 
-#[cfg(unix)]
-#[test]
-fn files_that_root_writes_in_a_home_belong_to_its_user() {
-    use std::os::unix::fs::{MetadataExt as _, chown};
-
-    if !rustix::process::geteuid().is_root() {
-        return; // only root can give files away
-    }
-    let directory = tempfile::tempdir().unwrap();
-    let home = directory.path().join("home");
-    let own = directory.path().join("own");
-    fs::create_dir(&home).unwrap();
-    chown(&home, Some(4321), Some(4322)).unwrap();
-    let owner = |path: &Path| {
-        fs::metadata(path)
-            .map(|found| (found.uid(), found.gid()))
-            .unwrap()
-    };
-    let path = home.join(".kube/config");
-    for _ in 0..2 {
-        write(
-            &path,
-            &entry(),
-            &persistent_cluster(directory.path(), "coracle", true),
-        )
-        .unwrap();
-        assert_eq!(
-            (owner(&home.join(".kube")), owner(&path)),
-            ((4321, 4322), (4321, 4322))
-        );
-    }
-    write_private(&own, "before").unwrap();
-    assert_eq!(owner(&own), owner(directory.path()));
-    chown(&own, Some(4321), None).unwrap();
-    write_private(&own, "after").unwrap();
-    assert_eq!(owner(&own).0, 4321, "a file keeps its owner wherever it is");
-}
-
 #[test]
 fn a_link_in_the_place_of_an_unfinished_file_is_not_written_to() {
     let directory = tempfile::tempdir().unwrap();
