@@ -74,7 +74,11 @@ impl Databases {
             ));
         }
         Ok(SqlResults {
-            results: results.into_iter().map(to_json).collect(),
+            results: results
+                .into_iter()
+                .filter(|result| !is_internal(result))
+                .map(to_json)
+                .collect(),
             changes: connection.counters().changes,
         })
     }
@@ -206,6 +210,13 @@ fn status(cause: &DatabaseError, message: &impl std::fmt::Display) -> Status {
         }
         _ => Status::failure(500, Some(Reason::InternalError), message),
     }
+}
+
+/// Whether a result is that of the query with which `ALTER TABLE` checks the existing rows. SQLite
+/// leaks that query's column, and no other statement can call its function.
+fn is_internal(result: &SqlRows) -> bool {
+    result.rows.is_empty()
+        && matches!(&result.columns[..], [name] if name.starts_with("sqlite_fail("))
 }
 
 fn to_json(result: SqlRows) -> SqlResult {

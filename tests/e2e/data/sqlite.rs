@@ -17,6 +17,7 @@ tests! {
     a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import: [Kubectl],
     a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_it: [WasmTargets, Python("sqlite3")],
     the_migrations_of_another_tool_are_neither_undone_nor_repeated: [],
+    a_new_constraint_prints_no_table: [],
     a_large_export_imports_unchanged_and_a_refused_file_changes_nothing: [],
     the_roles_admin_and_edit_may_use_their_databases_and_view_may_not: [],
     a_role_grants_one_database_and_one_verb: [],
@@ -182,6 +183,14 @@ fn a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import() 
     );
     cluster.write("other.db-wal", "the commits of another database");
     assert!(sql("--export", "other.db").fails().contains("other.db-wal"));
+}
+
+fn a_new_constraint_prints_no_table() {
+    let cluster = Cluster::up();
+    cluster.apply(READER);
+    let sql = "CREATE TABLE t (a); ALTER TABLE t ALTER a SET NOT NULL";
+    let output = cluster.coracle(&["sql", "pvc/orders", sql]).ok();
+    assert!(output.starts_with("Rows changed"), "{output}");
 }
 
 fn a_large_export_imports_unchanged_and_a_refused_file_changes_nothing() {
