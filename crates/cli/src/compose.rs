@@ -21,7 +21,7 @@ pub(crate) mod project;
 mod tests;
 mod workload;
 
-use coracle_api::json::{items, text};
+use coracle_api::typed::{Container, HostPathVolumeSource, PodSpec, VolumeMount, Workload};
 use coracle_api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL};
 use serde_json::Value;
 
@@ -46,15 +46,17 @@ pub(crate) fn object_name(name: &str) -> String {
 }
 
 pub(crate) fn pod_of(workload: &Value) -> &Value {
-    &workload["spec"]["template"]["spec"]
+    Workload(workload).spec().template().spec().json()
 }
 
 pub(crate) fn host_paths(workload: &Value) -> impl Iterator<Item = &str> {
-    let volumes = items(pod_of(workload), "volumes").iter();
-    volumes.filter_map(|volume| volume["hostPath"]["path"].as_str())
+    let volumes = PodSpec(pod_of(workload)).volumes();
+    let sources = volumes.filter_map(|volume| volume.host_path().present());
+    sources.map(HostPathVolumeSource::path)
 }
 
 fn mount_points(container: &Value) -> impl Iterator<Item = &str> {
-    let mounts = items(container, "volumeMounts").iter();
-    mounts.map(|mount| text(mount, "mountPath"))
+    Container(container)
+        .volume_mounts()
+        .map(VolumeMount::mount_path)
 }

@@ -13,6 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
 use coracle_api::json::{items, text};
+use coracle_api::typed::{self, ControllerRevision, Node, Pod, PodSpec, Workload};
 use serde_json::{Value, json};
 
 use self::existing::{CLAIM, Existing, is_workload, name_of, service_of};
@@ -141,8 +142,10 @@ impl<'a> Stack<'a> {
             .unwrap_or_default();
         let target = Target {
             namespace: self.namespace.clone(),
-            node: node["metadata"]["labels"][NODE_LABEL]
-                .as_str()
+            node: Node(&node)
+                .metadata()
+                .labels()
+                .get(NODE_LABEL)
                 .map(str::to_owned),
             host_paths: existing.host_paths(),
             ..Target::default()
@@ -324,9 +327,9 @@ impl<'a> Stack<'a> {
         let start_period = Duration::from_secs(service.start_seconds);
         let timeout = (self.wait.unwrap_or(WAIT) + start_period).min(WAIT_MAX);
         let has_started = |pod: &Value| {
-            pod["metadata"]["labels"][REVISION_LABEL] == service.revision
+            Pod(pod).metadata().labels().get(REVISION_LABEL) == Some(service.revision.as_str())
                 && matches!(
-                    text(&pod["status"], "phase"),
+                    Pod(pod).status().phase(),
                     "Running" | "Succeeded" | "Failed"
                 )
         };
@@ -369,7 +372,8 @@ impl<'a> Stack<'a> {
 
     /// Deletes the files and images that no revision uses any more.
     async fn remove_leftovers(&self, existing: &Existing<'_>) -> Result<()> {
-        let mut users = String::new();
+        let mut secrets = BTreeSet::new();
+        let mut claims = BTreeSet::new();
         for kind in [
             "Deployment",
             "ReplicaSet",
@@ -378,18 +382,29 @@ impl<'a> Stack<'a> {
             "Job",
             "Pod",
         ] {
-            users += &self.connection.get(&self.list_of(kind)?).await?.to_string();
+            let list = self.connection.get(&self.list_of(kind)?).await?;
+            for object in items(&list, "items") {
+                let pod = match kind {
+                    "Pod" => Pod(object),
+                    "ControllerRevision" => Workload(ControllerRevision(object).data())
+                        .spec()
+                        .template(),
+                    _ => Workload(object).spec().template(),
+                };
+                secrets.extend(pod.spec().secret_names().map(str::to_owned));
+                for volume in pod.spec().volumes() {
+                    claims.insert(volume.persistent_volume_claim().claim_name().to_owned());
+                }
+            }
         }
-        // Each kind nests its volumes differently, so search the JSON text.
-        let unused = |kind: &str, field: &str| -> Vec<&Value> {
-            let is_used = |object| users.contains(&format!(r#""{field}":"{}""#, name_of(object)));
+        let unused = |kind: &str, used: &BTreeSet<String>| -> Vec<&Value> {
             existing
                 .own()
-                .filter(|object| object["kind"] == kind && !is_used(object))
+                .filter(|object| object["kind"] == kind && !used.contains(name_of(object)))
                 .collect()
         };
-        self.remove(&unused("Secret", "secretName")).await?;
-        for claim in unused(CLAIM, "claimName") {
+        self.remove(&unused("Secret", &secrets)).await?;
+        for claim in unused(CLAIM, &claims) {
             self.note_claim(claim);
         }
         self.remove_images(existing).await;
@@ -399,7 +414,7 @@ impl<'a> Stack<'a> {
     /// Returns a workload's image if that is in no registry.
     fn local_image<'w>(&self, workload: &'w Value) -> Option<&'w str> {
         let repository = images::repository(&self.namespace, service_of(workload));
-        let image = text(&pod_of(workload)["containers"][0], "image");
+        let image = PodSpec(pod_of(workload)).containers().next()?.image();
         image.starts_with(&repository).then_some(image)
     }
 
@@ -440,18 +455,18 @@ impl<'a> Stack<'a> {
         let scope = self.connection.namespace_flag(&self.namespace);
         for service in plan
             .objects()
-            .filter(|object| object["spec"]["type"] == "LoadBalancer")
+            .filter(|object| typed::Service(object).spec().r#type() == "LoadBalancer")
         {
             let name = service_of(service);
-            let spec = &service["spec"];
-            let clients = if spec["loadBalancerSourceRanges"].is_null() {
+            let spec = typed::Service(service).spec();
+            let clients = if spec.load_balancer_source_ranges().is_empty() {
                 ""
             } else {
                 ", for clients on 127.0.0.1"
             };
-            for port in items(spec, "ports") {
-                let protocol = text(port, "protocol");
-                let number: u16 = serde_json::from_value(port["port"].clone())?;
+            for port in spec.ports() {
+                let protocol = port.protocol();
+                let number = u16::try_from(port.port())?;
                 if protocol == "TCP"
                     && matches!(
                         up::once_open(self.connection, number).await,

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
-use coracle_api::json::{condition, items, items_mut, text};
+use coracle_api::json::{items, items_mut, text};
+use coracle_api::typed::{AnyObject, Job, PodSpec, Service, ServicePort};
 use serde_json::Value;
 
 use super::Stack;
@@ -80,7 +81,7 @@ impl<'a> Existing<'a> {
             .permanent
             .iter()
             .filter_map(|planned| self.find(planned));
-        let claims = claims.filter(|claim| claim["metadata"]["labels"][MANAGER_LABEL] == MANAGER);
+        let claims = claims.filter(|claim| label(claim, MANAGER_LABEL) == MANAGER);
         for found in plan
             .objects()
             .filter_map(|planned| self.find(planned))
@@ -100,7 +101,7 @@ impl<'a> Existing<'a> {
             );
         }
         for planned in plan.objects() {
-            let node_of = |workload| pod_of(workload)["nodeSelector"][NODE_LABEL].as_str();
+            let node_of = |workload| PodSpec(pod_of(workload)).node_selector().get(NODE_LABEL);
             if let Some(found) = self.find(planned)
                 && let (Some(old), Some(new)) = (node_of(found), node_of(planned))
                 && old != new
@@ -116,11 +117,10 @@ impl<'a> Existing<'a> {
 
     /// Whether an object has to be deleted before it is applied.
     pub(super) fn must_replace(&self, planned: &Value) -> bool {
-        let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
         self.find(planned)
             .is_some_and(|found| match text(found, "kind") {
-                "Job" => condition(found, "Failed")["status"] == "True",
-                "Service" => is_headless(found) != is_headless(planned),
+                "Job" => Job(found).status().conditions().of_type("Failed").is_true(),
+                "Service" => Service(found).is_headless() != Service(planned).is_headless(),
                 _ => false,
             })
     }
@@ -149,7 +149,8 @@ pub(super) async fn check_ports_are_free(stack: &Stack<'_>, plan: &Plan) -> Resu
         .await
         .unwrap_or_default();
     let is_foreign = |service: &&Value| {
-        service["metadata"]["namespace"] != stack.namespace || !belongs_to(service, stack.project)
+        Service(service).metadata().namespace() != stack.namespace
+            || !belongs_to(service, stack.project)
     };
     let mut others: Vec<&Value> = items(&all, "items").iter().filter(is_foreign).collect();
     for planned in plan.objects() {
@@ -160,7 +161,7 @@ pub(super) async fn check_ports_are_free(stack: &Stack<'_>, plan: &Plan) -> Resu
                     "{} cannot publish {port}, which the Service {} in the namespace {} has; nothing was changed",
                     service_of(planned),
                     name_of(other),
-                    text(&other["metadata"], "namespace")
+                    Service(other).metadata().namespace()
                 );
             }
         }
@@ -170,12 +171,12 @@ pub(super) async fn check_ports_are_free(stack: &Stack<'_>, plan: &Plan) -> Resu
 }
 
 fn published_ports(service: &Value) -> BTreeSet<String> {
-    let spec = &service["spec"];
-    if spec["type"] != "LoadBalancer" || spec["loadBalancerClass"].is_string() {
+    let spec = Service(service).spec();
+    if spec.r#type() != "LoadBalancer" || spec.load_balancer_class().is_some() {
         return BTreeSet::new();
     }
-    let describe = |port: &Value| format!("{} port {}", text(port, "protocol"), port["port"]);
-    items(spec, "ports").iter().map(describe).collect()
+    let describe = |port: ServicePort<'_>| format!("{} port {}", port.protocol(), port.port());
+    spec.ports().map(describe).collect()
 }
 
 /// Returns the node that sees this machine's files.
@@ -193,8 +194,12 @@ pub(super) async fn node_on_this_machine(connection: &Connection) -> Option<Valu
 }
 
 pub(super) fn belongs_to(object: &Value, project: &Project) -> bool {
-    let labels = &object["metadata"]["labels"];
-    labels[MANAGER_LABEL] == MANAGER && labels[PROJECT_LABEL] == project.name()
+    label(object, MANAGER_LABEL) == MANAGER && label(object, PROJECT_LABEL) == project.name()
+}
+
+fn label<'a>(object: &'a Value, key: &str) -> &'a str {
+    let labels = AnyObject(object).metadata().labels();
+    labels.get(key).unwrap_or_default()
 }
 
 fn is_same(one: &Value, other: &Value) -> bool {
@@ -206,11 +211,11 @@ pub(super) fn is_workload(object: &Value) -> bool {
 }
 
 pub(super) fn name_of(object: &Value) -> &str {
-    text(&object["metadata"], "name")
+    AnyObject(object).metadata().name()
 }
 
 pub(super) fn service_of(object: &Value) -> &str {
-    text(&object["metadata"]["labels"], SERVICE_LABEL)
+    label(object, SERVICE_LABEL)
 }
 
 fn title(object: &Value) -> String {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use coracle_api::json::{items, text};
+use coracle_api::typed::{Container, Node, Pod, PodSpec, VolumeMount};
 use serde_json::Value;
 
 use super::Stack;
@@ -68,12 +69,12 @@ impl Data {
     }
 
     fn conflict_with_pod(&self, pod: &Value) -> Option<String> {
-        let written = written_by_pod(&pod["spec"]);
+        let written = written_by_pod(Pod(pod).spec().json());
         let path = written.iter().find_map(|path| self.overlap(path))?;
         Some(format!(
             "the pod {} in the namespace {} writes to {}; delete its workload, or stop its `coracle dev`",
             name_of(pod),
-            text(&pod["metadata"], "namespace"),
+            Pod(pod).metadata().namespace(),
             path.display()
         ))
     }
@@ -98,7 +99,7 @@ pub(super) async fn check(stack: &Stack<'_>, plan: &Plan) -> Result<()> {
     let pods = pods(stack, &data).await?;
 
     let is_own = |pod: &Value| {
-        pod["metadata"]["namespace"] == stack.namespace && belongs_to(pod, stack.project)
+        Pod(pod).metadata().namespace() == stack.namespace && belongs_to(pod, stack.project)
     };
     let others = pods
         .iter()
@@ -107,7 +108,7 @@ pub(super) async fn check(stack: &Stack<'_>, plan: &Plan) -> Result<()> {
         .filter_map(|pod| data.conflict_with_pod(pod))
         .collect();
     let known = pods.iter().chain(&earlier_pods);
-    let known: BTreeSet<&str> = known.map(|pod| text(&pod["metadata"], "uid")).collect();
+    let known: BTreeSet<&str> = known.map(|pod| Pod(pod).metadata().uid()).collect();
     let foreign = containers
         .iter()
         .filter(|container| !known.contains(label(container, POD_UID)));
@@ -185,27 +186,27 @@ async fn containers(node: &Value, plan: &Plan, data: &Data) -> Result<Vec<Value>
 }
 
 fn may_run_on(pod: &Value, node: &Value) -> bool {
-    let spec = &pod["spec"];
-    let is_here = spec["nodeName"] == name_of(node)
-        || spec["nodeSelector"][NODE_LABEL] == text(&node["metadata"]["labels"], NODE_LABEL);
-    is_here && !matches!(text(&pod["status"], "phase"), "Succeeded" | "Failed")
+    let spec = Pod(pod).spec();
+    let host = Node(node).metadata().labels().get(NODE_LABEL);
+    let is_pinned_here = host.is_some() && spec.node_selector().get(NODE_LABEL) == host;
+    let is_here = spec.node_name() == name_of(node) || is_pinned_here;
+    Node(node).exists() && is_here && !Pod(pod).is_terminal()
 }
 
 /// Returns the machine's paths that the spec of a pod mounts for writing.
 fn written_by_pod(spec: &Value) -> Vec<PathBuf> {
-    let containers = items(spec, "containers")
-        .iter()
-        .chain(items(spec, "initContainers"));
-    let mounts = containers.flat_map(|container| items(container, "volumeMounts"));
-    let source = |mount: &Value| {
-        let mut volumes = items(spec, "volumes").iter();
-        let volume = volumes.find(|volume| volume["name"] == mount["name"])?;
-        let mut path = PathBuf::from(volume["hostPath"]["path"].as_str()?);
-        path.extend(mount["subPath"].as_str());
+    let spec = PodSpec(spec);
+    let containers = spec.init_and_main_containers();
+    let mounts = containers.flat_map(Container::volume_mounts);
+    let source = |mount: VolumeMount<'_>| {
+        let mut volumes = spec.volumes();
+        let volume = volumes.find(|volume| volume.name() == mount.name())?;
+        let mut path = PathBuf::from(volume.host_path().present()?.path());
+        path.extend(Path::new(mount.sub_path()));
         Some(real(&path))
     };
     mounts
-        .filter(|mount| mount["readOnly"] != true)
+        .filter(|mount| !mount.read_only())
         .filter_map(source)
         .collect()
 }
