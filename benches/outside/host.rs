@@ -17,6 +17,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     println!("answered");
     std::io::stdin().read_line(&mut String::new())?;
-    cluster.shutdown().await;
+    cluster.shutdown().await?;
     Ok(())
 }

@@ -29,7 +29,9 @@ fn events(address: &str) -> String {
 
 /// Initializes a plugin with one call, in which it compiles its regular expression.
 pub(super) fn initialized(builder: PluginBuilder<'_, Filter>) -> PluginBuilder<'_, Filter> {
-    builder.initialize(async |filter, store| Function::Transform.call(&filter, store).await)
+    builder.initialize("v1", async |filter, store| {
+        Function::Transform.call(&filter, store).await
+    })
 }
 
 /// A component in bare wasmtime.

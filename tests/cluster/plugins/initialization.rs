@@ -1,10 +1,14 @@
 //! Plugins that are initialized once, and whose instances all start from the result.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use super::*;
 
 /// Initializes a plugin with one call.
 fn after_call(builder: PluginBuilder<'_, Pricing>, count: u32) -> PluginBuilder<'_, Pricing> {
-    builder.initialize(async move |p, store| p.call_quote(store, count).await.map(drop))
+    builder.initialize(count.to_string(), async move |p, store| {
+        p.call_quote(store, count).await.map(drop)
+    })
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,7 +59,7 @@ async fn an_update_initializes_again_and_a_failure_keeps_the_old_version() {
 #[tokio::test(start_paused = true)]
 async fn a_new_plugin_whose_closure_fails_has_its_grants_meanwhile_and_leaves_nothing_behind() {
     let cluster = virtual_cluster(1).await;
-    let builder = pricing(&cluster, STOCKED).initialize(async |p, store| {
+    let builder = pricing(&cluster, STOCKED).initialize("v1", async |p, store| {
         let stock = p.call_quote(store, 0).await?;
         coracle::wasmtime::bail!("only {stock} left")
     });
@@ -63,6 +67,41 @@ async fn a_new_plugin_whose_closure_fails_has_its_grants_meanwhile_and_leaves_no
     assert_refused(result, PluginErrorKind::InitializationFailed, "only 7 left");
     assert!(objects(&cluster).await.is_empty());
     assert!(images(&cluster).await.is_empty());
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_plugin_is_initialized_again_only_if_its_key_component_or_settings_change() {
+    static RUNS: AtomicU32 = AtomicU32::new(0);
+    let cluster = virtual_cluster(1).await;
+    let keyed = |key: &str, price| {
+        let builder = pricing(&cluster, priced(price)).instances(Instances::Shared);
+        builder.initialize(key, async |p, mut store| {
+            // Each run leaves another state, as with a guest that reads the clock.
+            for _ in 0..RUNS.fetch_add(1, Ordering::Relaxed) {
+                p.call_quote(&mut store, 0).await?;
+            }
+            Ok(())
+        })
+    };
+    let runs_after = async |builder: PluginBuilder<'_, Pricing>| {
+        builder.deploy().await.unwrap();
+        RUNS.load(Ordering::Relaxed)
+    };
+    let plugin = keyed("a", 1).deploy().await.unwrap();
+    assert_eq!(quote(&plugin, CALLS).await, Ok(1));
+    plugin.update(priced(1)).await.unwrap();
+    assert_eq!(runs_after(keyed("a", 1)).await, 1);
+    assert_eq!(quote(&plugin, CALLS).await, Ok(2));
+    assert_eq!(runs_after(keyed("a", 1).replicas(2)).await, 1);
+    assert_eq!(plugin.status().await.unwrap().ready_replicas, 2);
+
+    plugin.update(priced(2)).await.unwrap();
+    assert_eq!(runs_after(keyed("a", 2)).await, 2);
+    assert_eq!(runs_after(keyed("a", 1)).await, 3);
+    assert_eq!(runs_after(keyed("b", 1)).await, 4);
+    assert_eq!(runs_after(keyed("b", 1).env("A", "1")).await, 5);
+    assert_settled(&cluster, &plugin, 1).await;
     cluster.shutdown().await.unwrap();
 }
 

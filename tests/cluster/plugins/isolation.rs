@@ -263,7 +263,9 @@ async fn an_initialized_rust_plugin_keeps_its_heap_but_cannot_keep_a_stream() {
     let deploy_after = |what: &'static str| {
         let subject = String::from("first");
         tenant(&cluster, "tenant")
-            .initialize(async move |p, store| p.call_attempt(store, what, &subject).await.map(drop))
+            .initialize(what, async move |p, store| {
+                p.call_attempt(store, what, &subject).await.map(drop)
+            })
             .deploy()
     };
     let plugin = deploy_after("remember").await.unwrap();

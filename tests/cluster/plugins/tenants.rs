@@ -20,8 +20,9 @@ const REMEMBERING: &str = r#"(component
     (func (export "quote") (param "count" u32) (result u32) (canon lift (core func $i "f"))))"#;
 
 async fn deploy_with_secret(cluster: &Cluster) -> Plugin<Pricing> {
-    let builder = pricing(cluster, REMEMBERING)
-        .initialize(async |p, store| p.call_quote(store, SECRET).await.map(drop));
+    let builder = pricing(cluster, REMEMBERING).initialize("v1", async |p, store| {
+        p.call_quote(store, SECRET).await.map(drop)
+    });
     builder.deploy().await.unwrap()
 }
 
@@ -147,8 +148,9 @@ async fn each_member_encrypts_its_copy_of_a_snapshot() {
     let directory = tempfile::tempdir().unwrap();
     let builder = host().members(3).data_dir(directory.path());
     let cluster = builder.start().await.unwrap();
-    let builder = pricing(&cluster, REMEMBERING)
-        .initialize(async |p, store| p.call_quote(store, SECRET).await.map(drop));
+    let builder = pricing(&cluster, REMEMBERING).initialize("v1", async |p, store| {
+        p.call_quote(store, SECRET).await.map(drop)
+    });
     builder.replicas(3).deploy().await.unwrap();
     cluster.shutdown().await.unwrap();
     assert_hides_secret(directory.path());

@@ -25,7 +25,7 @@ fn main() -> anyhow::Result<()> {
     let plugin = cluster
         .plugin::<Pricing>("acme/pricing")
         .wasm(PRICING)
-        .initialize(async |p, store| p.call_configure(store, 200).await);
+        .initialize("v1", async |p, store| p.call_configure(store, 200).await);
     let pricing = block_on(plugin.deploy())?;
 
     let quote = pricing.call(async |p, store| p.call_quote(store, 3).await);

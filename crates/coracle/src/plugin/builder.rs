@@ -106,17 +106,22 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// The closure is like that of [`Plugin::call`], and has the limits and grants of one call.
     /// [`Plugin::update`] runs a clone of it. If it fails, the previous version keeps serving.
     ///
+    /// `key` stands for everything that the closure does and reads, such as the text of that
+    /// configuration. If the plugin already has this key, component and settings, the closure does
+    /// not run and the replicas stay.
+    ///
     /// The memory becomes part of the plugin's image, including any secrets and random seeds. It
     /// cannot hold resources, so the plugin must not print or open files during this step.
     pub fn initialize<F>(
         mut self,
+        key: impl AsRef<[u8]>,
         closure: impl FnOnce(Arc<B>, CallStore) -> F + Clone + Send + Sync + 'static,
     ) -> Self
     where
         F: Future<Output = wasmtime::Result<()>> + Send + 'static,
     {
         self.settings.is_initialized = true;
-        self.initializer = Some(Box::new(move || {
+        self.initializer = Some(Initializer::new(key.as_ref(), move || {
             let closure = closure.clone();
             Job::new(move |mut store, instance| async move {
                 let bindings = B::load(&mut store, &instance)?;

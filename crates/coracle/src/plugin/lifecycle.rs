@@ -38,7 +38,7 @@ use super::locks::Locks;
 use super::name::PluginName;
 use super::objects::{Objects, Obsolete, REMOVING_LABEL, is_being_removed, is_part_of};
 use super::rollout::{Outcome, Rollout};
-use super::spec::{Settings, Version, image_of};
+use super::spec::{Settings, Version, image_of, set_inputs};
 use super::status::PluginStatus;
 use crate::Cluster;
 
@@ -170,10 +170,24 @@ impl Lifecycle {
         settings: Option<&Settings>,
         images: &mut BTreeSet<String>,
     ) -> Result<(), PluginError> {
+        let inputs = self.inputs(component.clone()).await?;
+        let inputs = inputs.as_deref();
+        if let Some(inputs) = inputs
+            && let Some(rollout) = retrying(|| Box::pin(self.keep_image(inputs, settings))).await?
+        {
+            images.extend(rollout.before.iter().flat_map(Objects::images));
+            match Box::pin(self.follow(&rollout)).await {
+                // The nodes that had the image may be gone, so make it again.
+                Err(error) if error.kind() == PluginErrorKind::StartFailed => {}
+                result => return result,
+            }
+        }
         let component = Box::pin(self.initialized(component, settings, images)).await?;
         let image = check::import(&self.api, &self.name, component.clone()).await?;
         images.insert(image.clone());
-        let rollout = self.start_rollout(&image, &component, settings).await?;
+        let rollout = self
+            .start_rollout(&image, &component, settings, inputs)
+            .await?;
         images.extend(rollout.before.iter().flat_map(Objects::images));
         self.follow(&rollout).await
     }
@@ -184,11 +198,12 @@ impl Lifecycle {
         image: &str,
         component: &Bytes,
         settings: Option<&Settings>,
+        inputs: Option<&str>,
     ) -> Result<Rollout, PluginError> {
         let mut attempts_left = ATTEMPTS_MAX;
         loop {
             attempts_left -= 1;
-            let written = retrying(|| Box::pin(self.write(image, settings))).await;
+            let written = retrying(|| Box::pin(self.write(image, settings, inputs))).await;
             match self.import_if_removed(image, component).await {
                 // The check may have failed only because it did not find the image.
                 Ok(true) if written.is_err() && attempts_left > 0 => continue,
@@ -202,29 +217,32 @@ impl Lifecycle {
         }
     }
 
-    /// Returns whether the image had to be imported again.
-    async fn import_if_removed(&self, image: &str, component: &Bytes) -> Result<bool, PluginError> {
+    async fn is_removed(&self, image: &str) -> Result<bool, PluginError> {
         // Under virtual time there is no other host, and the cluster does not list its images.
         if self.api.server().replica.clock.is_virtual() {
             return Ok(false);
         }
         let view = self.api.current_view().await?;
-        let is_removed = listed_image(&view, image).is_none();
+        Ok(listed_image(&view, image).is_none())
+    }
+
+    /// Returns whether the image had to be imported again.
+    async fn import_if_removed(&self, image: &str, component: &Bytes) -> Result<bool, PluginError> {
+        let is_removed = self.is_removed(image).await?;
         if is_removed {
             check::import(&self.api, &self.name, component.clone()).await?;
         }
         Ok(is_removed)
     }
 
-    /// Checks an image, and makes the Deployment run it.
-    async fn write(
+    /// Returns the Deployment to write, still without its version.
+    fn draft(
         &self,
-        image: &str,
+        before: Option<&Objects>,
         settings: Option<&Settings>,
-    ) -> Result<Rollout, PluginError> {
-        let view = self.api.current_view().await?;
-        let before = Objects::find(&view, &self.name)?;
-        let mut deployment = match (&before, settings) {
+        inputs: Option<&str>,
+    ) -> Result<Value, PluginError> {
+        let mut deployment = match (before, settings) {
             (Some(before), _) if is_being_removed(&before.deployment) => {
                 return Err(self.superseded());
             }
@@ -238,7 +256,22 @@ impl Lifecycle {
         if let Some(settings) = settings {
             deployment["spec"] = settings.spec(&self.name);
         }
+        if let Some(inputs) = inputs {
+            set_inputs(&mut deployment["spec"]["template"], inputs);
+        }
+        Ok(deployment)
+    }
 
+    /// Checks an image, and makes the Deployment run it.
+    async fn write(
+        &self,
+        image: &str,
+        settings: Option<&Settings>,
+        inputs: Option<&str>,
+    ) -> Result<Rollout, PluginError> {
+        let view = self.api.current_view().await?;
+        let before = Objects::find(&view, &self.name)?;
+        let mut deployment = self.draft(before.as_ref(), settings, inputs)?;
         let template = plain_template(&deployment);
         let imports = check::verify(&self.api, image, self.world, &template).await?;
         let node = self.api.node();

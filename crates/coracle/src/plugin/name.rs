@@ -89,6 +89,6 @@ impl fmt::Display for PluginName {
     }
 }
 
-fn hash(bytes: &[u8]) -> String {
+pub(super) fn hash(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))[..TAG_DIGITS].to_owned()
 }

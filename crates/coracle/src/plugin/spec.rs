@@ -10,6 +10,7 @@ use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES, EN
 use coracle_api::annotations::interfaces::{self, LABEL_PREFIX};
 use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts};
 use coracle_api::annotations::{PLUGIN_GRANTS, PLUGIN_INITIALIZED};
+use coracle_api::canonical_json;
 use coracle_api::name::env_name;
 use coracle_api::typed::{Container, Pod, Workload};
 use coracle_api::well_known::{HOSTNAME_LABEL, PLUGIN_LABEL, POD_TEMPLATE_HASH_LABEL};
@@ -17,7 +18,7 @@ use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 use super::error::PluginError;
-use super::name::PluginName;
+use super::name::{PluginName, hash};
 
 /// The memory limit of one instance, unless the host sets another.
 const MEMORY_DEFAULT: u64 = 64 << 20;
@@ -187,16 +188,21 @@ impl Settings {
         if !self.directories.is_empty() {
             self.mount_directories(&mut pod);
         }
+        let mut template = json!({
+            "metadata": {"labels": labels, "annotations": self.annotations()},
+            "spec": pod,
+        });
+        if self.is_initialized {
+            let settings = hash(&canonical_json(&template));
+            template["metadata"]["annotations"][PLUGIN_INITIALIZED] = settings.into();
+        }
         json!({
             "replicas": self.replicas,
             // An old ReplicaSet is useless, because its image is removed.
             "revisionHistoryLimit": 0,
             "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": "100%"}},
             "selector": {"matchLabels": labels},
-            "template": {
-                "metadata": {"labels": labels, "annotations": self.annotations()},
-                "spec": pod,
-            },
+            "template": template,
         })
     }
 
@@ -290,9 +296,6 @@ impl Settings {
         }
         if !self.grants.is_empty() {
             annotations[PLUGIN_GRANTS] = joined(&self.grants).into();
-        }
-        if self.is_initialized {
-            annotations[PLUGIN_INITIALIZED] = "true".into();
         }
         annotations
     }
@@ -388,9 +391,19 @@ pub(super) fn counts_fuel(template: &Value) -> bool {
     annotations.get(calls::FUEL).is_some()
 }
 
-pub(super) fn is_initialized(template: &Value) -> bool {
+/// Returns what an initialized template's image was made from, as two hashes: `SETTINGS.INPUTS`.
+/// They are separate because an update knows only the second, and [`Settings::spec`] only the first.
+pub(super) fn origin_of(template: &Value) -> Option<&str> {
     let annotations = Pod(template).metadata().annotations();
-    annotations.get(PLUGIN_INITIALIZED).is_some()
+    annotations.get(PLUGIN_INITIALIZED)
+}
+
+/// Completes the [origin](origin_of) of an initialized template.
+pub(super) fn set_inputs(template: &mut Value, inputs: &str) {
+    if let Some(settings) = origin_of(template).and_then(|origin| origin.split('.').next()) {
+        let origin = format!("{settings}.{inputs}");
+        template["metadata"]["annotations"][PLUGIN_INITIALIZED] = origin.into();
+    }
 }
 
 /// Returns the name of an interface without its version.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use coracle_api::ObjectKey;
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::typed::Pod;
+use coracle_api::workload::plain_template;
 use coracle_os::task::spawn_blocking;
 use coracle_runtime::budget::Owner;
 use coracle_runtime_wasm::{InitializedState, Instrumented, Job};
@@ -23,14 +24,71 @@ use crate::component::ComponentClient;
 use crate::plugin::api::joined;
 use crate::plugin::check;
 use crate::plugin::error::{PluginError, PluginErrorKind};
+use crate::plugin::name::hash;
 use crate::plugin::objects::{Objects, Obsolete, crash, is_part_of, obstacle};
-use crate::plugin::rollout::{Outcome, Progress, wait_for_outcome};
-use crate::plugin::spec::{Settings, is_initialized};
+use crate::plugin::rollout::{Outcome, Progress, Rollout, wait_for_outcome};
+use crate::plugin::spec::{Settings, Version, image_of, origin_of};
 
-/// Creates the job that initializes one version.
-pub(crate) type Initializer = Box<dyn Fn() -> Job + Send + Sync>;
+pub(crate) struct Initializer {
+    key_hash: String,
+    /// Creates the job that initializes one version.
+    job: Box<dyn Fn() -> Job + Send + Sync>,
+}
+
+impl Initializer {
+    pub(crate) fn new(key: &[u8], job: impl Fn() -> Job + Send + Sync + 'static) -> Self {
+        Self {
+            key_hash: hash(key),
+            job: Box::new(job),
+        }
+    }
+}
 
 impl Lifecycle {
+    /// Hashes everything but the settings that an initialization and its checks depend on. Returns
+    /// `None` if this handle does not initialize.
+    pub(super) async fn inputs(&self, component: Bytes) -> Result<Option<String>, PluginError> {
+        let Some(initializer) = &self.initializer else {
+            return Ok(None);
+        };
+        let component = joined(spawn_blocking(move || hash(&component)).await)?;
+        let inputs = format!("{}{component}{}", initializer.key_hash, hash(self.world));
+        Ok(Some(hash(inputs.as_bytes())))
+    }
+
+    /// Writes the Deployment with its current image, if that has the same inputs and settings.
+    pub(super) async fn keep_image(
+        &self,
+        inputs: &str,
+        settings: Option<&Settings>,
+    ) -> Result<Option<Rollout>, PluginError> {
+        let view = self.api.current_view().await?;
+        let before = Objects::find(&view, &self.name)?;
+        let previous = before.as_ref().map_or(Value::Null, Objects::template);
+        let mut deployment = self.draft(before.as_ref(), settings, Some(inputs))?;
+        let template = plain_template(&deployment);
+        let image = image_of(&previous);
+        let is_same = origin_of(&previous).is_some_and(|it| origin_of(&template) == Some(it));
+        if !is_same || !self.name.owns_image(image) || self.is_removed(image).await? {
+            return Ok(None);
+        }
+
+        // The image has passed its checks, and this node may have no copy to read its imports from.
+        let node = self.api.node();
+        let version = Version {
+            image,
+            imports: &[],
+            node: &node,
+        };
+        version.apply_to(&mut deployment, &previous);
+        let selector = previous["spec"]["nodeSelector"].clone();
+        deployment["spec"]["template"]["spec"]["nodeSelector"] = selector;
+
+        self.prepare_for(template, before.as_ref(), &view).await?;
+        let written = self.api.write(&self.name.deployment(), deployment).await?;
+        Ok(Some(Rollout { before, written }))
+    }
+
     /// Returns the component to roll out, and adds any temporary image to `images`.
     pub(super) async fn initialized(
         &self,
@@ -42,7 +100,7 @@ impl Lifecycle {
             Some(settings) => settings.spec(&self.name)["template"].take(),
             None => self.objects(&self.api.current_view().await?)?.template(),
         };
-        if !is_initialized(&template) {
+        if origin_of(&template).is_none() {
             return Ok(component);
         }
         let Some(initializer) = &self.initializer else {
@@ -71,7 +129,7 @@ impl Lifecycle {
         let pod = pod_from(template, &key, &image, &node);
         retrying(|| Box::pin(self.create_pod(&key, &pod))).await?;
         let state = self
-            .call_pod(&key, Arc::clone(&instrumented), initializer())
+            .call_pod(&key, Arc::clone(&instrumented), (initializer.job)())
             .await;
         self.delete_pod(&key).await?;
 
