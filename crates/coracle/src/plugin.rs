@@ -114,7 +114,7 @@ impl<B> Plugin<B> {
     /// through it are still checked against the world of this handle.
     ///
     /// This lets an API grow: deploy plugins with the oldest world that you accept, and use a newer
-    /// one if [`Self::has_function`] finds its additions. A call fails with
+    /// one if the plugin [implements](Self::implements) it. A call fails with
     /// [`Invalid`](crate::component::CallErrorKind::Invalid) if any function of `W` is missing.
     pub fn with_world<W>(&self) -> Plugin<W> {
         Plugin {
@@ -124,10 +124,11 @@ impl<B> Plugin<B> {
         }
     }
 
-    /// Asks whether the current version exports a function, such as `discount` or
-    /// `acme:shop/rules.discount`. Like any call, this takes an instance.
-    pub fn has_function(&self, function: &str) -> Call<'_, bool> {
-        self.client.has_function(function)
+    /// Asks whether the current version has all functions of the world `W`, with the right types.
+    /// Like any call, this takes an instance.
+    pub fn implements<W: Bindings>(&self) -> Call<'_, bool> {
+        self.client
+            .call(|mut store, instance| async move { Ok(W::load(&mut store, &instance).is_ok()) })
     }
 }
 

@@ -312,13 +312,20 @@ async fn a_host_accepts_an_older_world_and_calls_a_newer_function_where_it_exist
     let plugin = pricing(&cluster, priced(2)).deploy().await.unwrap();
     let grown = plugin.with_world::<grown::Pricing>();
     let refund = || grown.call(async |p, store| p.call_refund(store, 4).await);
-    assert_eq!(plugin.has_function("refund").await, Ok(false));
+    assert_eq!(plugin.implements::<grown::Pricing>().await, Ok(false));
+    assert_eq!(refund().await.unwrap_err().kind(), CallErrorKind::Invalid);
+
+    let signed = r#"(func (export "refund") (param "count" s32) (result s32)
+        (canon lift (core func $i "f"))) (func (export "quote")"#;
+    let mistyped = priced(3).replace(r#"(func (export "quote")"#, signed);
+    plugin.update(mistyped).await.unwrap();
+    assert_eq!(plugin.implements::<grown::Pricing>().await, Ok(false));
     assert_eq!(refund().await.unwrap_err().kind(), CallErrorKind::Invalid);
 
     let both = r#"(export "quote") (export "refund")"#;
     let newer = priced(3).replace(r#"(export "quote")"#, both);
     plugin.update(newer).await.unwrap();
-    assert_eq!(plugin.has_function("refund").await, Ok(true));
+    assert_eq!(plugin.implements::<grown::Pricing>().await, Ok(true));
     assert_eq!(refund().await, Ok(12));
 
     grown.update(priced(2)).await.unwrap();

@@ -184,8 +184,7 @@ impl ComponentClient {
         })
     }
 
-    /// Asks whether the component exports a function, named as for [`Self::call_dynamic`]. On
-    /// another member, a function with resources, streams or futures counts as absent.
+    /// Asks whether the component has a function that [`Self::call_dynamic`] can call by this name.
     pub fn has_function(&self, function: &str) -> Call<'_, bool> {
         let job = Closure::Owning(Job::has_function(function.to_owned()));
         Call::new(&self.target, Request::Typed(job), downcast)

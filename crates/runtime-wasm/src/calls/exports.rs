@@ -260,7 +260,7 @@ impl Exports {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|export| export.is_named(name))
+        self.find(name).is_ok()
     }
 
     /// Resolves the function of a dynamic call, and type-checks its arguments.
