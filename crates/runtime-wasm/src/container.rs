@@ -331,7 +331,7 @@ impl Container {
     pub(crate) fn log_failure(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
-        error: wasmtime::Error,
+        error: Arc<wasmtime::Error>,
         describe: fn(&wasmtime::Error, &Symbols) -> String,
     ) {
         let stack = self.stack_to_look_up(shared, &error);

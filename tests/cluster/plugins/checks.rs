@@ -331,3 +331,34 @@ async fn a_host_accepts_an_older_world_and_calls_a_newer_function_where_it_exist
     grown.update(priced(2)).await.unwrap();
     cluster.shutdown().await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_error_of_a_host_function_or_a_closure_is_the_source_of_the_calls_error() {
+    use std::error::Error as _;
+    use std::io;
+
+    fn denied<T>() -> coracle::wasmtime::Result<T> {
+        Err(io::Error::from(io::ErrorKind::PermissionDenied).into())
+    }
+    let failing = Interface::new(
+        ["test:shop/stock@1.0.0"],
+        |linker, _| {
+            let mut stock = linker.instance("test:shop/stock@1.0.0")?;
+            stock.func_wrap("count", |_, (): ()| denied::<(u32,)>())
+        },
+        |_| (),
+    );
+    let builder = Cluster::builder().clock(ClusterClock::Virtual).nodes(1);
+    let cluster = builder.interface(failing).start().await.unwrap();
+    let builder = pricing(&cluster, STOCKED).grant(STOCK);
+    let plugin = builder.deploy().await.unwrap();
+    for error in [
+        quote(&plugin, 1).await.unwrap_err(),
+        plugin.client().call_wave("quote(1)").await.unwrap_err(),
+        plugin.call(async |_, _| denied::<()>()).await.unwrap_err(),
+    ] {
+        let source: &io::Error = error.source().unwrap().downcast_ref().unwrap();
+        assert_eq!(source.kind(), io::ErrorKind::PermissionDenied);
+    }
+    cluster.shutdown().await.unwrap();
+}

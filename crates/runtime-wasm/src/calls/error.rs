@@ -1,9 +1,13 @@
 //! Errors from calling a component's exports.
 
+use std::error::Error;
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use wasmtime::WasmBacktrace;
 
+use crate::calls::library::InFunction;
 use crate::calls::usage::CallUsage;
 
 /// The category of a failed call. Coracle never retries a call that has started.
@@ -33,12 +37,16 @@ pub enum CallErrorKind {
 }
 
 /// A failed call of a component's export.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{message}")]
+///
+/// If the call's closure or a host function has failed, its error is the [source](Error::source).
+/// From a host function on another member, only the message arrives. Comparisons ignore the source.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct CallError {
     kind: CallErrorKind,
     message: String,
     usage: CallUsage,
+    #[serde(skip)]
+    cause: Option<Arc<wasmtime::Error>>,
 }
 
 impl CallError {
@@ -48,6 +56,7 @@ impl CallError {
             kind,
             message: message.into(),
             usage: CallUsage::default(),
+            cause: None,
         }
     }
 
@@ -63,6 +72,11 @@ impl CallError {
             CallErrorKind::Unknown,
             format!("the outcome of the call is unknown: {cause}"),
         )
+    }
+
+    pub(crate) fn because(mut self, cause: Arc<wasmtime::Error>) -> Self {
+        self.cause = Some(cause);
+        self
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -87,3 +101,27 @@ impl fmt::Debug for CallError {
         write!(f, "{:?}: {}", self.kind, self.message)
     }
 }
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl Error for CallError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        let cause = self.cause.as_deref()?;
+        // Skip the context that the error has gathered on its way out of the guest.
+        let added =
+            usize::from(cause.is::<WasmBacktrace>()) + usize::from(cause.is::<InFunction>());
+        cause.chain().nth(added)
+    }
+}
+
+impl PartialEq for CallError {
+    fn eq(&self, other: &Self) -> bool {
+        self.kind == other.kind && self.message == other.message && self.usage == other.usage
+    }
+}
+
+impl Eq for CallError {}

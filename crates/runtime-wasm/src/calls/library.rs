@@ -261,7 +261,8 @@ impl Library {
         if !matches!(kind, CallErrorKind::Invalid | CallErrorKind::ResultTooLarge) {
             container.report_trap(&error);
         }
-        container.log_failure(shared, error, |error, symbols| {
+        let error = Arc::new(error);
+        container.log_failure(shared, Arc::clone(&error), |error, symbols| {
             format!("a call failed: {}", describe(error, symbols))
         });
 
@@ -277,7 +278,12 @@ impl Library {
             self.fatal
                 .send_modify(|first| *first = first.take().or(fatal));
         }
-        CallError::new(kind, message)
+        let failure = CallError::new(kind, message);
+        // A backtrace keeps the guest's code loaded, so keep only the errors of the host.
+        if matches!(kind, CallErrorKind::Invalid | CallErrorKind::Trap) && !error.is::<Trap>() {
+            return failure.because(error);
+        }
+        failure
     }
 }
 

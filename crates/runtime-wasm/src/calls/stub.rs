@@ -168,7 +168,11 @@ impl Stub {
             outcome = &mut closure => outcome,
             Err(error) = carried => return Err(error),
         };
-        let value = outcome.map_err(|error| self.explain(&error).with_usage(usage))?;
+        let value = outcome.map_err(|error| {
+            self.explain(&error)
+                .because(Arc::new(error))
+                .with_usage(usage)
+        })?;
         Ok(Metered { value, usage })
     }
 

@@ -646,7 +646,7 @@ impl Service {
         self.container.report_trap(&error);
         let fatal = exit::over_a_limit(&error);
         self.container
-            .log_failure(&self.shared, error, |error, symbols| {
+            .log_failure(&self.shared, Arc::new(error), |error, symbols| {
                 format!("a request failed: {}", exit::explanation(error, symbols))
             });
         if fatal.is_some() {
