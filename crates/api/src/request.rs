@@ -37,6 +37,7 @@ pub struct UserInfo {
 
 impl UserInfo {
     /// Converts the user to a `UserInfo` of `authentication.k8s.io/v1`.
+    #[doc(hidden)]
     pub fn to_value(&self) -> Value {
         let mut info = json!({ "username": self.name, "groups": self.groups });
         if !self.uid.is_empty() {
@@ -68,16 +69,19 @@ impl UserInfo {
     }
 
     /// Whether the user is in `system:masters`, which may do everything regardless of roles.
+    #[doc(hidden)]
     pub fn is_master(&self) -> bool {
         self.groups.iter().any(|group| group == "system:masters")
     }
 
     /// The user of a control plane controller, `system:controller:<name>`.
+    #[doc(hidden)]
     pub fn controller(name: &str) -> Self {
         Self::admin(&format!("system:controller:{name}"))
     }
 
     /// The user of a node's agent, `system:node:<name>`.
+    #[doc(hidden)]
     pub fn node(name: &str) -> Self {
         let groups = vec!["system:nodes".into(), "system:authenticated".into()];
         Self {
@@ -104,23 +108,32 @@ pub enum Body {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Request {
     /// The method.
+    #[doc(hidden)]
     pub method: Method,
     /// The path, percent-decoded, without the query.
+    #[doc(hidden)]
     pub path: String,
     /// The decoded query parameters, in order.
+    #[doc(hidden)]
     pub query: Vec<(String, String)>,
     /// The full `Content-Type` header.
+    #[doc(hidden)]
     pub content_type: Option<String>,
     /// The full `Accept` header.
+    #[doc(hidden)]
     pub accept: Option<String>,
     /// The full `User-Agent` header. The part before `/` is the default field manager.
+    #[doc(hidden)]
     pub user_agent: Option<String>,
     /// Other headers that a handler may read, with lowercase names such as `if-none-match` or
     /// `impersonate-user`.
+    #[doc(hidden)]
     pub headers: Vec<(String, String)>,
     /// The body.
+    #[doc(hidden)]
     pub body: Body,
     /// The requesting user.
+    #[doc(hidden)]
     pub user: UserInfo,
 }
 
@@ -164,6 +177,7 @@ impl Request {
     }
 
     /// The first value of a query parameter.
+    #[doc(hidden)]
     pub fn param(&self, name: &str) -> Option<&str> {
         self.query
             .iter()
@@ -172,6 +186,7 @@ impl Request {
     }
 
     /// The non-empty values of the query parameter `dryRun`, which may be repeated.
+    #[doc(hidden)]
     pub fn dry_run_values(&self) -> impl Iterator<Item = &str> {
         self.query
             .iter()
@@ -180,11 +195,13 @@ impl Request {
     }
 
     /// Whether the query asks for a dry run. The body of a deletion can ask for one too.
+    #[doc(hidden)]
     pub fn is_dry_run(&self) -> bool {
         self.dry_run_values().next().is_some()
     }
 
     /// Returns the first value of a header. `name` must be lowercase.
+    #[doc(hidden)]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
@@ -199,10 +216,13 @@ pub struct Response {
     /// The HTTP status code.
     pub status: u16,
     /// The headers, with lowercase names. They include `content-type` if there is a body.
+    #[doc(hidden)]
     pub headers: Vec<(&'static str, String)>,
     /// The body in chunks, so that a list's items need not be copied into one buffer.
+    #[doc(hidden)]
     pub body: Vec<Bytes>,
     /// The audit annotations, by name. Clients do not receive them.
+    #[doc(hidden)]
     pub annotations: Vec<(Cow<'static, str>, String)>,
 }
 
@@ -282,6 +302,7 @@ impl From<Status> for Response {
 
 impl Method {
     /// The lowercase method name, which roles use as the verb for non-resource paths.
+    #[doc(hidden)]
     pub fn as_verb(self) -> &'static str {
         match self {
             Self::Get => "get",

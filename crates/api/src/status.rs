@@ -139,6 +139,7 @@ impl Cause {
 #[serde(rename_all = "camelCase")]
 pub struct Status {
     /// `Success` or `Failure`.
+    #[doc(hidden)]
     pub status: String,
     /// A human-readable description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -148,12 +149,14 @@ pub struct Status {
     pub reason: Option<Reason>,
     /// The object that the status refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
     pub details: Option<StatusDetails>,
     /// The HTTP status code, or zero for a bare success.
     #[serde(default, skip_serializing_if = "is_no_code")]
     pub code: u16,
 }
 
+#[doc(hidden)]
 impl Status {
     /// Creates a failure. The reason is optional because some of Kubernetes' errors have none.
     pub fn failure(code: u16, reason: Option<Reason>, message: impl Into<String>) -> Self {

@@ -87,12 +87,7 @@
 //! ```
 
 pub use coracle_node_driver::component::{Call, ComponentClient};
-pub use coracle_runtime::{
-    DatabaseError, KeyValueCall, KeyValueError, KeyValueFuture, KeyValueResponse, SqlRows, SqlValue,
-};
 pub use coracle_runtime_wasm::{
-    Application, ApplicationFormat, ApplicationSource, CallError, CallErrorKind, CallStore,
-    CallUsage, Caller, Component, ConnectError, Connector, ContainerHandle, Database, Endpoint,
-    Getter, Guest, HasCaller, HostSpan, InstanceCall, Interface, Metered, QueryResult, Route,
-    Router, SocketUse, Trigger, TriggerHost, host_span,
+    ApplicationFormat, CallError, CallErrorKind, CallStore, CallUsage, Caller, ContainerHandle,
+    Getter, Guest, HasCaller, HostSpan, Interface, Metered, host_span,
 };

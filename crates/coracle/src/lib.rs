@@ -276,6 +276,7 @@ pub mod api {
 /// The version of wasmtime that runs the pods. Pass `wasmtime_crate: coracle::wasmtime` to
 /// `bindgen!`.
 #[cfg(feature = "wasm")]
+#[doc(no_inline)]
 pub use coracle_runtime_wasm::wasmtime;
 
 /// The health of a cluster's members. See [`Cluster::member_health`].

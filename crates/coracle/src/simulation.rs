@@ -7,14 +7,11 @@
 #[cfg(feature = "simulation")]
 mod builder;
 
-pub use coracle_runtime::{
-    FaultId, FaultTarget, InvalidFault, Link, ParseFaultError, WorkloadFault,
-};
+pub use coracle_runtime::{FaultId, FaultTarget, Link, ParseFaultError, WorkloadFault};
 #[cfg(feature = "simulation")]
 pub use coracle_simulation::{
-    CheckResult, Detail, Disruption, Exercise, FaultKind, Finding, Occurrences,
-    ParseFaultKindError, Plan, PlanError, PlannedFault, Progress, SimulationError, Summary,
-    Trigger,
+    CheckResult, Detail, Exercise, FaultKind, Finding, Occurrences, ParseFaultKindError, Plan,
+    PlanError, Progress, SimulationError, Summary,
 };
 
 #[cfg(feature = "simulation")]

@@ -33,7 +33,7 @@ pub(crate) use client::user_logins;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct Registries(pub coracle_images::Registries);
+pub struct Registries(#[doc(hidden)] pub coracle_images::Registries);
 
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]

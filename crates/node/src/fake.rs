@@ -28,25 +28,34 @@ use annotations::{InvalidAnnotation, Load};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Script {
     /// If set, every pull of the image fails with this error.
+    #[doc(hidden)]
     pub pull: Option<ImageError>,
     /// If set, only this registry user may pull the image.
+    #[doc(hidden)]
     pub pull_as: Option<String>,
     /// How long a pull takes. If `None`, the image is already present.
+    #[doc(hidden)]
     pub pull_takes: Option<Duration>,
     /// Whether this is a Linux container image rather than WebAssembly.
+    #[doc(hidden)]
     pub is_linux_image: bool,
     /// If set, creating or starting a container always fails with this error.
+    #[doc(hidden)]
     pub start: Option<ContainerError>,
     /// How long after starting a container exits, and with which status. If `None`, it runs until
     /// it is stopped.
+    #[doc(hidden)]
     pub exit: Option<(Duration, Exit)>,
     /// How long after starting a container begins to listen and pass its probes. A container
     /// without a readiness probe is ready after at most a second.
+    #[doc(hidden)]
     pub ready_after: Duration,
     /// How long a container takes to exit after the stop signal. If `None`, it ignores the signal
     /// and must be killed.
+    #[doc(hidden)]
     pub stop_after: Option<Duration>,
     /// An environment variable and value that keep a container from exiting on its own.
+    #[doc(hidden)]
     pub fixed_by: Option<(String, String)>,
 }
 

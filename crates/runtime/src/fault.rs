@@ -12,11 +12,12 @@ pub use self::words::ParseFaultError;
 
 /// Identifies an injected fault, so that it can be healed. A cluster never reuses an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FaultId(pub u64);
+pub struct FaultId(#[doc(hidden)] pub u64);
 
 /// What a fault applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[non_exhaustive]
 pub enum FaultTarget {
     /// The pod with this name, including a later pod that gets the same name.
     Pod { namespace: String, name: String },
@@ -33,6 +34,7 @@ pub enum FaultTarget {
 /// The traffic that a network fault applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[non_exhaustive]
 pub struct Link {
     /// The sender.
     pub from: FaultTarget,
@@ -48,6 +50,7 @@ pub struct Link {
 /// A fault lasts until it is healed, unless its description says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[non_exhaustive]
 pub enum WorkloadFault {
     /// Nothing gets through. Datagrams are lost, and streams stall until the fault is healed.
     Partition(Link),
@@ -123,6 +126,37 @@ pub enum StoreMishap {
 impl StoreMishap {
     /// The reason in the guest's error. It is the same for all, so that it gives nothing away.
     pub const REASON: &str = "an injected fault has interrupted the call";
+}
+
+impl WorkloadFault {
+    /// Returns the same as [`FaultScope::targets`], in the same order.
+    #[doc(hidden)]
+    pub fn targets_mut(&mut self) -> Vec<&mut FaultTarget> {
+        match self {
+            Self::Partition(link)
+            | Self::Reset(link)
+            | Self::Silence(link)
+            | Self::Latency { link, .. }
+            | Self::DatagramLoss { link, .. }
+            | Self::DatagramDuplication { link, .. }
+            | Self::DatagramReordering { link, .. }
+            | Self::SplitSegments { link, .. } => std::iter::once(&mut link.from)
+                .chain(&mut link.to)
+                .collect(),
+            Self::Crash(target)
+            | Self::Pause(target)
+            | Self::DiskFull(target)
+            | Self::TornAppends(target)
+            | Self::LostNames(target)
+            | Self::ClockSkew { target, .. }
+            | Self::DiskErrors { target, .. }
+            | Self::SyncErrors { target, .. }
+            | Self::ShortWrites { target, .. }
+            | Self::StoreErrors { target, .. }
+            | Self::LostReplies { target, .. }
+            | Self::StoreLatency { target, .. } => vec![target],
+        }
+    }
 }
 
 /// The part of a cluster that carries out a fault.

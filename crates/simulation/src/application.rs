@@ -234,7 +234,7 @@ impl PlacedPod {
             FaultTarget::Workload(_) | FaultTarget::AllPods(_) => {
                 target.workload_name() == self.group.workload_name()
             }
-            FaultTarget::Pod { .. } => *target == self.target,
+            _ => *target == self.target,
         }
     }
 }

@@ -62,34 +62,10 @@ impl Disruption {
 
     /// Returns the same as [`Self::targets`], in the same order.
     pub(crate) fn targets_mut(&mut self) -> Vec<&mut FaultTarget> {
-        let fault = match self {
-            Self::Fault(fault) => fault,
-            Self::Evict(pod) => return vec![pod],
-            Self::Scale { .. } | Self::Update { .. } => return Vec::new(),
-        };
-        match fault {
-            WorkloadFault::Partition(link)
-            | WorkloadFault::Reset(link)
-            | WorkloadFault::Silence(link)
-            | WorkloadFault::Latency { link, .. }
-            | WorkloadFault::DatagramLoss { link, .. }
-            | WorkloadFault::DatagramDuplication { link, .. }
-            | WorkloadFault::DatagramReordering { link, .. }
-            | WorkloadFault::SplitSegments { link, .. } => std::iter::once(&mut link.from)
-                .chain(&mut link.to)
-                .collect(),
-            WorkloadFault::Crash(target)
-            | WorkloadFault::Pause(target)
-            | WorkloadFault::DiskFull(target)
-            | WorkloadFault::TornAppends(target)
-            | WorkloadFault::LostNames(target)
-            | WorkloadFault::ClockSkew { target, .. }
-            | WorkloadFault::DiskErrors { target, .. }
-            | WorkloadFault::SyncErrors { target, .. }
-            | WorkloadFault::ShortWrites { target, .. }
-            | WorkloadFault::StoreErrors { target, .. }
-            | WorkloadFault::LostReplies { target, .. }
-            | WorkloadFault::StoreLatency { target, .. } => vec![target],
+        match self {
+            Self::Fault(fault) => fault.targets_mut(),
+            Self::Evict(pod) => vec![pod],
+            Self::Scale { .. } | Self::Update { .. } => Vec::new(),
         }
     }
 

@@ -88,7 +88,7 @@ impl PlannedFault {
 fn expect_pod(target: &FaultTarget) -> Result<(), PlanError> {
     match target {
         FaultTarget::Pod { .. } | FaultTarget::Workload(_) => Ok(()),
-        FaultTarget::Node(_) | FaultTarget::AllPods(_) => Err(PlanError::NotAPod(target.clone())),
+        _ => Err(PlanError::NotAPod(target.clone())),
     }
 }
 
@@ -131,6 +131,7 @@ pub enum PlanError {
     Words(#[from] ParseFaultError),
     /// A fault has an invalid name or value.
     #[error(transparent)]
+    #[doc(hidden)]
     Fault(#[from] InvalidFault),
     /// These words lack a time, or the time is malformed.
     #[error("expected a fault and its time, such as `pause db-0 at 3.2s for 4s`, but found {0:?}")]
@@ -174,6 +175,7 @@ impl Plan {
     /// # Errors
     ///
     /// Fails if there are more than 1,024 faults, or one has an invalid value, time or duration.
+    #[doc(hidden)]
     pub fn new(faults: Vec<PlannedFault>) -> Result<Self, PlanError> {
         if faults.len() > FAULTS_MAX {
             return Err(PlanError::TooManyFaults);
@@ -188,6 +190,7 @@ impl Plan {
     }
 
     /// Returns the faults, earliest first.
+    #[doc(hidden)]
     pub fn faults(&self) -> &[PlannedFault] {
         &self.faults
     }

@@ -17,6 +17,7 @@ use crate::timeline::Timeline;
 
 /// How much of a timeline a report shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Detail {
     /// Every fault, a few lines after each, and the last 30 lines. Messages and other calls appear
     /// only just before a fault and at the end.

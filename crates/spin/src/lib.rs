@@ -1,7 +1,7 @@
 //! Support for Spin applications, and for the key-value store, SQLite, configuration and Redis under the
 //! interface names that the Spin and wasmCloud SDKs import.
 //!
-//! The interfaces are adapters built on Coracle's public API. They store no data, and can access
+//! The interfaces are adapters built on the runtime's `Interface`. They store no data, and can access
 //! only the calling container's buckets, environment and hosts. The `coracle` binary includes them.
 //! A program that embeds Coracle passes each of [`interfaces`] to `ClusterBuilder::interface`, and
 //! [`Spin`] to `ClusterBuilder::application_format`. [`pack`] builds an image from a `spin.toml`.

@@ -61,12 +61,14 @@ struct Active {
 
 impl Span {
     /// Wraps a span that a [`Tracer`] has started.
+    #[doc(hidden)]
     pub fn new(recorder: Box<dyn SpanRecorder>, kind: SpanKind) -> Self {
         Self(Some(Active { recorder, kind }))
     }
 
     /// Starts the span of a request that `handler` has received. The request's `traceparent` is the
     /// parent, and names the new span afterward.
+    #[doc(hidden)]
     pub fn incoming<B>(tracer: &dyn Tracer, handler: &str, request: &mut Request<B>) -> Self {
         let name = format!("{handler} {}", method_name(request.method()));
         let parent = TraceContext::read(request.headers());
@@ -107,6 +109,7 @@ impl Span {
     }
 
     /// The context for the span's children, or `None` if it belongs to no trace.
+    #[doc(hidden)]
     pub fn context(&self) -> Option<TraceContext> {
         self.0.as_ref()?.recorder.context()
     }
@@ -127,6 +130,7 @@ impl Span {
 
     /// Records a response's status, and ends the span with the response's body. `erase` boxes the
     /// new body, and is called only if the span is active.
+    #[doc(hidden)]
     pub fn end_with<B>(
         mut self,
         response: Response<B>,

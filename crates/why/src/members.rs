@@ -13,6 +13,7 @@ const CLOCK_SKEW_MIN: u64 = 30;
 
 /// A member's current role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Role {
     /// The member is the leader and reaches a majority.
     Leader,
@@ -50,9 +51,11 @@ pub struct Member {
     pub clock_offset: Option<i64>,
     /// If the member was queried but could not be reached: each `ADDRESS:PORT` that the observer
     /// tried, with the error in brackets.
+    #[doc(hidden)]
     pub unreachable_at: Option<String>,
     /// Whether `coracle recover` has turned the member into a separate cluster.
     #[serde(default)]
+    #[doc(hidden)]
     pub is_separate: bool,
     /// Whether the member is unreachable after it announced an orderly stop. Only a member with a
     /// copy of a replicated volume announces that.
@@ -62,6 +65,7 @@ pub struct Member {
 
 /// All members of a cluster, as seen by one of them, the observer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Members {
     /// The observer's ID.
     pub own: u64,
@@ -80,6 +84,7 @@ pub struct Members {
 impl Members {
     /// Derives the leader, summary and warnings from a list of members. A leader without a majority
     /// is reported as a follower.
+    #[doc(hidden)]
     pub fn new(own: u64, mut items: Vec<Member>) -> Self {
         let voters = items.iter().filter(|member| member.votes).count();
         let is_reachable = |member: &&Member| member.role != Role::Unreachable;
@@ -168,6 +173,7 @@ impl Members {
     }
 
     /// Replaces this list with a newer one, and returns one line for each change.
+    #[doc(hidden)]
     pub fn update(&mut self, mut newer: Self) -> Vec<String> {
         // A restarted member lists only itself until it hears from a leader. Members cannot be
         // removed without a leader, so ignore the shorter list.

@@ -18,6 +18,7 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// How component instances are reused between calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum InstanceReuse {
     /// Each call gets a new instance, so it never sees state from another call.
     #[default]
@@ -30,6 +31,7 @@ pub enum InstanceReuse {
 
 impl InstanceReuse {
     /// Returns the value of the annotation `coracle.dev/call-instances`.
+    #[doc(hidden)]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::PerCall => "per-call",

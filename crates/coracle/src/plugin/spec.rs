@@ -37,6 +37,7 @@ const FUEL_UNLIMITED: u64 = 10_u64.pow(18);
 
 /// What a plugin may do in a [directory](super::PluginBuilder::directory) of its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum FileAccess {
     /// It can list and read files.
     ReadOnly,

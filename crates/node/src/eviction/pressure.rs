@@ -146,6 +146,7 @@ pub struct EvictionThresholds(BTreeMap<Signal, Threshold>);
 impl EvictionThresholds {
     /// Returns the available amount below which `signal` indicates pressure, given the resource's
     /// capacity.
+    #[doc(hidden)]
     pub fn of(&self, signal: Signal, capacity: u64) -> u64 {
         self.0.get(&signal).map_or_else(
             || signal.default_threshold(capacity),

@@ -51,6 +51,7 @@ pub struct CallError {
 
 impl CallError {
     /// Creates an error with a message for the caller.
+    #[doc(hidden)]
     pub fn new(kind: CallErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
@@ -67,6 +68,7 @@ impl CallError {
     }
 
     /// Creates a [`CallErrorKind::Unknown`] error with the given cause.
+    #[doc(hidden)]
     pub fn unknown(cause: impl fmt::Display) -> Self {
         Self::new(
             CallErrorKind::Unknown,

@@ -205,7 +205,6 @@ impl Library {
     /// Returns whether the next call should get this instance.
     pub(super) fn can_reuse(&self, container: &Container, instance: &LiveInstance) -> bool {
         match self.settings.reuse {
-            InstanceReuse::PerCall => false,
             // Dropping instances of outdated code moves the pool over to the optimized code.
             InstanceReuse::Pooled => {
                 container.program().is_current(&instance.code)
@@ -226,6 +225,7 @@ impl Library {
                 false
             }
             InstanceReuse::Shared => true,
+            _ => false,
         }
     }
 

@@ -294,7 +294,11 @@ impl ContainerHandle {
     }
 
     /// The pod's UID.
-    pub fn pod_uid(&self) -> &coracle_api::Uid {
+    pub fn pod_uid(&self) -> &str {
+        self.uid().as_str()
+    }
+
+    fn uid(&self) -> &coracle_api::Uid {
         &self.0.platform.container.pod
     }
 
@@ -350,6 +354,7 @@ impl ContainerHandle {
     /// `wasi:keyvalue`. An empty name means `default`.
     ///
     /// A [component](Self::component) can access only the buckets that its application grants it.
+    #[doc(hidden)]
     pub fn key_value(&self, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
         let name = if bucket.is_empty() { "default" } else { bucket };
         let component = self.0.platform.hosts.component.as_ref();
@@ -359,7 +364,7 @@ impl ContainerHandle {
             return Box::pin(std::future::ready(Err(KeyValueError::AccessDenied)));
         }
         let mut span = host_span(span_name(&call)).with("db.namespace", name);
-        let pending = self.0.platform.host.key_value(self.pod_uid(), bucket, call);
+        let pending = self.0.platform.host.key_value(self.uid(), bucket, call);
         if !span.is_active() {
             return pending;
         }
@@ -378,6 +383,7 @@ impl ContainerHandle {
     ///
     /// Returns `AccessDenied` to a pod that is denied databases or the key-value store, and to a
     /// [component](Self::component) whose application does not grant it the label.
+    #[doc(hidden)]
     pub async fn database(&self, label: &str) -> Result<Database, DatabaseError> {
         let platform = &self.0.platform;
         let component = platform.hosts.component.as_ref();
@@ -394,7 +400,7 @@ impl ContainerHandle {
         }
         let account = self.0.account.upgrade();
         let account = account.ok_or(DatabaseError::AccessDenied)?;
-        Database::open(platform.host.databases()?, self.pod_uid(), label, account).await
+        Database::open(platform.host.databases()?, self.uid(), label, account).await
     }
 
     /// Writes a line to the container's log. This waits if an attached client has stopped reading.

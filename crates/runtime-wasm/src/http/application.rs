@@ -20,14 +20,16 @@ use crate::http::trigger::Trigger;
 /// The maximum size in bytes of a description, and of any container file that a format reads.
 const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
 
-/// An application format, registered with `ClusterBuilder::application_format`. Its methods may
-/// block.
+/// An application format, registered with `ClusterBuilder::application_format`. Only Coracle's
+/// own crates implement it. Its methods may block.
 pub trait ApplicationFormat: Debug + Send + Sync {
     /// The media type of the layer that describes an application. It ends with `+config`.
+    #[doc(hidden)]
     fn media_type(&self) -> &str;
 
     /// The RuntimeClass handler that users of this format specify. The node runs their pods as
     /// WebAssembly.
+    #[doc(hidden)]
     fn handler(&self) -> &str;
 
     /// Reads an application for a new container.
@@ -35,6 +37,7 @@ pub trait ApplicationFormat: Debug + Send + Sync {
     /// # Errors
     ///
     /// Fails if the application cannot run. The error's message goes into the container's status.
+    #[doc(hidden)]
     fn load(
         &self,
         source: &ApplicationSource<'_>,
@@ -42,6 +45,7 @@ pub trait ApplicationFormat: Debug + Send + Sync {
 
     /// Returns a line for each route or other trigger in a description, for `coracle image
     /// inspect`. The description is untrusted, and a malformed one has no routes.
+    #[doc(hidden)]
     fn routes(&self, _description: &[u8]) -> Vec<String> {
         Vec::new()
     }
@@ -51,6 +55,7 @@ pub trait ApplicationFormat: Debug + Send + Sync {
     ///
     /// The runtime calls this for every program that it compiles, including those outside
     /// applications. The result must depend only on the input bytes.
+    #[doc(hidden)]
     fn adapt(&self, _program: &[u8]) -> Option<Vec<u8>> {
         None
     }

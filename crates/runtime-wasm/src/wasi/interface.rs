@@ -78,6 +78,7 @@ pub struct Caller<'a, S> {
 
 impl<S> Caller<'_, S> {
     /// Returns a connector with the calling guest's permissions.
+    #[doc(hidden)]
     pub fn connector(&self) -> Connector {
         Connector(self.network.clone())
     }

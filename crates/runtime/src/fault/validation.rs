@@ -38,6 +38,7 @@ impl WorkloadFault {
     /// # Errors
     ///
     /// Returns the first problem.
+    #[doc(hidden)]
     pub fn validate(&self) -> Result<(), InvalidFault> {
         match self {
             Self::Partition(link) | Self::Reset(link) | Self::Silence(link) => check_link(link),

@@ -68,6 +68,7 @@ impl FaultTarget {
     }
 
     /// Returns the name of the workload, or `None` for a pod or a node.
+    #[doc(hidden)]
     pub fn workload_name(&self) -> Option<&str> {
         match self {
             Self::Workload(name) | Self::AllPods(name) => Some(name),

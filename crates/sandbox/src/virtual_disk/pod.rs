@@ -172,7 +172,7 @@ impl Pod {
                 *namespace == self.namespace && *name == self.name
             }
             FaultTarget::Node(node) => *node == self.node,
-            FaultTarget::Workload(_) | FaultTarget::AllPods(_) => false,
+            _ => false,
         }
     }
 

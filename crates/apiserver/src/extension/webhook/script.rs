@@ -84,6 +84,7 @@ impl WebhookScript {
 
     /// Runs the script for a call, and returns the call's duration and outcome. This is meant for
     /// drivers.
+    #[doc(hidden)]
     pub fn play(&self, call: &WebhookCall) -> (Duration, WebhookOutcome) {
         let outcome = (self.handler)(&serde_json::from_slice(&call.body).unwrap_or_default());
         if self.delay < call.timeout {
