@@ -166,8 +166,8 @@ for row; do
       measure cargo build --release
       ;;
     outside) outside ;;
-    embed) embed '"client"' ;;
-    embed-wasm) embed '"client", "wasm"' ;;
+    embed) embed '"testing"' ;;
+    embed-wasm) embed '"testing", "wasm"' ;;
     edit)
       clone edit
       tests=(cargo edit test --package coracle-apiserver)

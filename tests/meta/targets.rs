@@ -189,3 +189,17 @@ fn the_readmes_commands_build_no_kubernetes_client() {
         assert!(!is_heavy, "`cargo run` or `cargo test` builds {line}");
     }
 }
+
+#[test]
+fn only_the_features_for_tests_give_a_host_tokios_test_util() {
+    let has_test_util = |enabled| {
+        let packages = features(&["--package=coracle", "--edges=normal", "--features", enabled]);
+        packages
+            .iter()
+            .any(|line| line.starts_with("tokio ") && line.contains("test-util"))
+    };
+    assert!(!has_test_util(
+        "client,diagnostics,docker,redis,sqlite,telemetry"
+    ));
+    assert!(has_test_util("testing"));
+}

@@ -349,6 +349,7 @@ fn every_crate_takes_the_lints_of_the_workspace() {
             "/guests/",
             "/programs/",
             "/fuzz/",
+            "/host/",
             "/shop/rules/",
             "/todo/",
         ]

@@ -83,12 +83,13 @@
 //! | `registry` | pulls WebAssembly images from registries; includes `wasm` |
 //! | `daemon` | serves clients and other machines: the HTTPS listener, joining, mDNS discovery, node ports, Ingresses, the DNS server and the dashboard |
 //! | `docker` | runs pods on Docker Engine, on Linux; includes `wasm`, `registry` and `daemon` |
-//! | `simulation` | provides `simulation::Simulation`, which runs an application under many seeds; includes `wasm` |
+//! | `simulation` | provides `simulation::Simulation`, which runs an application under many seeds; includes `wasm` and tokio's `test-util` |
 //! | `sqlite` | gives components SQLite databases on replicated volumes; includes `wasm` |
 //! | `redis` | keeps the guests' keys on a Valkey or Redis server; includes `wasm` |
 //! | `diagnostics` | records CPU profiles and core dumps of guests; includes `wasm` |
 //! | `telemetry` | provides `ClusterBuilder::traces_from_env`, which exports traces with OpenTelemetry; includes `daemon` |
-//! | `client` | provides an in-process `kube::Client`, and `Search`, which finds bugs in a controller |
+//! | `client` | provides an in-process `kube::Client` |
+//! | `testing` | provides `TestClient` and `Search`, which find bugs in a controller; includes `client` and tokio's `test-util` |
 //!
 //! Without `daemon`, [`ClusterBuilder::start`] rejects every option that would open a socket.
 //! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`. Both errors name
@@ -110,7 +111,7 @@ pub mod component;
 pub mod function;
 #[cfg(feature = "wasm")]
 pub mod plugin;
-#[cfg(feature = "client")]
+#[cfg(feature = "testing")]
 mod search;
 pub mod simulation;
 
@@ -132,18 +133,18 @@ pub use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
 pub use coracle_os::task::block_on;
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::ChildCompiler;
-#[cfg(feature = "client")]
+#[cfg(feature = "testing")]
 pub use coracle_search::client::ClientRequest;
-#[cfg(feature = "client")]
+#[cfg(feature = "testing")]
 pub use coracle_search::client::TestClient;
-#[cfg(feature = "client")]
+#[cfg(feature = "testing")]
 pub use coracle_search::objects::Objects;
-#[cfg(feature = "client")]
+#[cfg(feature = "testing")]
 pub use coracle_search::search::{SearchFailure, SearchSummary};
 pub use coracle_server::audit::AuditOptions;
 pub use coracle_server::fault::{Effect, Fault};
 pub use coracle_server::limits::Limits;
-#[cfg(feature = "client")]
+#[cfg(feature = "testing")]
 pub use search::Search;
 
 /// A connection between the host or one of its functions and a Service or pod.

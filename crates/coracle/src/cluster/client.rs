@@ -1,10 +1,10 @@
 //! The `kube::Client`s of a cluster, which call a member's router without a socket.
 
 use std::convert::Infallible;
-use std::fmt;
 
 use coracle_manifest::{AcceptsTyped, Manifest};
 use coracle_raft::MemberId;
+#[cfg(feature = "testing")]
 use coracle_search::client::{TestClient, boxed};
 
 use super::{Cluster, ClusterMember, ClusterResult};
@@ -65,6 +65,7 @@ impl ClusterMember<'_> {
     }
 }
 
+#[cfg(feature = "testing")]
 impl Cluster {
     /// Returns a [`TestClient`] with this user name.
     pub fn test_client(&self, user: &str) -> TestClient {
@@ -83,7 +84,7 @@ impl Cluster {
         controller: impl Fn(kube::Client) -> F + Send + Sync + 'static,
     ) -> TestClient
     where
-        F: Future<Output: fmt::Debug> + Send + 'static,
+        F: Future<Output: std::fmt::Debug> + Send + 'static,
     {
         self.test_client(user).running(boxed(controller))
     }

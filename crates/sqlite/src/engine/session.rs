@@ -13,7 +13,7 @@ use coracle_volume::FileError;
 use parking_lot::Mutex;
 use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-use rusqlite::types::ValueRef;
+use rusqlite::types::{Null, ToSql, ValueRef};
 use rusqlite::{
     Batch, Connection, ErrorCode, InterruptHandle, Statement, TransactionState, params_from_iter,
 };
@@ -791,13 +791,14 @@ fn describe(failure: &Failure, context: &Context) -> DatabaseError {
     DatabaseError::Statement(message)
 }
 
-fn borrowed(value: &SqlValue) -> ValueRef<'_> {
+/// rusqlite 0.43 and 0.44 have no common type for a borrowed parameter.
+fn borrowed(value: &SqlValue) -> Box<dyn ToSql + '_> {
     match value {
-        SqlValue::Null => ValueRef::Null,
-        SqlValue::Integer(number) => ValueRef::Integer(*number),
-        SqlValue::Real(number) => ValueRef::Real(*number),
-        SqlValue::Text(text) => ValueRef::Text(text.as_bytes()),
-        SqlValue::Blob(bytes) => ValueRef::Blob(bytes),
+        SqlValue::Null => Box::new(Null),
+        SqlValue::Integer(number) => Box::new(number),
+        SqlValue::Real(number) => Box::new(number),
+        SqlValue::Text(text) => Box::new(text),
+        SqlValue::Blob(bytes) => Box::new(&bytes[..]),
     }
 }
 

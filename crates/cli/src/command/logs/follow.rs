@@ -4,7 +4,7 @@
 //! lines, because their times are not in order. A node keeps at most 1 MiB of each log.
 
 use anyhow::Result;
-use coracle::api::json::items;
+use coracle_api::json::items;
 use coracle_base::Timestamp;
 use tokio::task::JoinSet;
 
