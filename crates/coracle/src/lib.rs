@@ -1,68 +1,45 @@
 //! Kubernetes light enough to embed: a cluster in your program.
 //!
-//! To load WebAssembly plugins and call them, start with the `plugin` module. For any other
-//! workload, apply a manifest:
+//! A [`Cluster`] runs WebAssembly plugins and pods inside your process. By default, it is in memory,
+//! has one node and opens no socket. The examples on this page need these dependencies:
 //!
-//! ```
-//! # #[cfg(not(feature = "wasm"))]
-//! # fn main() {}
-//! # #[cfg(feature = "wasm")]
-//! # #[tokio::main]
-//! # async fn main() -> Result<(), coracle::Error> {
-//! use std::time::Duration;
+//! ```toml
+//! [dependencies]
+//! coracle = { path = "../coracle/crates/coracle" } # your clone of Coracle
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //!
-//! // By default, the cluster is in memory, has one node and opens no socket.
-//! let cluster = coracle::Cluster::builder().start().await?;
-//!
-//! let config_map = "
-//! apiVersion: v1
-//! kind: ConfigMap
-//! metadata:
-//!   name: hello
-//! data:
-//!   who: world
-//! ";
-//! cluster.apply(config_map).await?;
-//! cluster
-//!     .wait_for("node/coracle", coracle::Condition::Ready, Duration::from_mins(1))
-//!     .await?;
-//! cluster.shutdown().await?;
-//! # Ok(())
-//! # }
+//! [dev-dependencies]
+//! serde_json = "1"
+//! tokio = { version = "1", features = ["test-util"] }
 //! ```
 //!
-//! With virtual time, the same cluster and its WebAssembly pods run on a test's own tokio runtime.
-//! The clock advances as soon as every task is waiting:
+//! # A plugin
+//!
+//! A plugin is a component whose functions you call. It has no files or network unless you grant
+//! them, and its memory and time are limited. Put this in `src/main.rs`, and run `cargo run`:
 //!
 //! ```
 //! # #[cfg(feature = "wasm")]
-//! #[tokio::main(flavor = "current_thread", start_paused = true)]
-//! async fn main() -> Result<(), coracle::Error> {
-//!     use std::time::Duration;
+//! coracle::bindgen!(Pricing {
+//!     inline: "package acme:shop; world pricing { export quote: func(count: u32) -> u32; }",
+//! });
 //!
-//!     use coracle::{Cluster, ClusterClock};
+//! // A real host would read a `.wasm` file, built from Rust, Python, Go or C.
+//! const PRICING: &str = r#"(component
+//!     (core module $m
+//!         (func (export "f") (param i32) (result i32) (i32.mul (local.get 0) (i32.const 150))))
+//!     (core instance $i (instantiate $m))
+//!     (func (export "quote") (param "count" u32) (result u32) (canon lift (core func $i "f"))))"#;
 //!
-//!     let trap = br#"(module (func (export "_start") unreachable))"#;
-//!     let cluster = Cluster::builder()
-//!         .clock(ClusterClock::Virtual)
-//!         .image("trap", trap.as_slice())
-//!         .start()
-//!         .await?;
+//! # #[cfg(feature = "wasm")]
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let cluster = coracle::Cluster::builder().start().await?;
+//!     let pricing = cluster.plugin::<Pricing>("pricing").wasm(PRICING).deploy().await?;
 //!
-//!     let pod = "
-//! apiVersion: v1
-//! kind: Pod
-//! metadata:
-//!   name: trap
-//! spec:
-//!   containers:
-//!     - name: c
-//!       image: trap
-//! ";
-//!     cluster.apply(pod).await?;
-//!
-//!     // The container restarts after 0, 10, 20, 40, 80 and 160 virtual seconds.
-//!     tokio::time::sleep(Duration::from_mins(6)).await;
+//!     let cents = pricing.call(async |p, store| p.call_quote(store, 3).await).await?;
+//!     println!("{cents} cents");
+//! #   assert_eq!(cents, 450);
 //!     cluster.shutdown().await?;
 //!     Ok(())
 //! }
@@ -70,8 +47,88 @@
 //! # fn main() {}
 //! ```
 //!
+//! The [`plugin`] module covers limits and updates, and [`component`] shows how to offer your own
+//! functions to plugins.
+//!
+//! # A pod
+//!
+//! A pod is a program that runs by itself, such as a job or a server. Give the cluster its image,
+//! and [apply](Cluster::apply) a Kubernetes manifest:
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use coracle::{Cluster, Condition};
+//!
+//! // This program exits at once. Build your own with `rustc --target wasm32-wasip2 job.rs`.
+//! const JOB: &str = r#"(module (func (export "_start")))"#;
+//! const POD: &str = "
+//! apiVersion: v1
+//! kind: Pod
+//! metadata: {name: job}
+//! spec:
+//!   restartPolicy: Never
+//!   containers: [{name: main, image: job}]
+//! ";
+//!
+//! # #[cfg(feature = "wasm")]
+//! #[tokio::main]
+//! async fn main() -> Result<(), coracle::Error> {
+//!     let cluster = Cluster::builder().start().await?;
+//!     cluster.import_image("job", JOB).await?;
+//!     cluster.apply(POD).await?;
+//!     cluster.wait_for("pod/job", Condition::Complete, Duration::from_mins(1)).await?;
+//!     cluster.shutdown().await
+//! }
+//! # #[cfg(not(feature = "wasm"))]
+//! # fn main() {}
+//! ```
+//!
+//! [`Cluster::logs`] reads a pod's output, and [`Cluster::http_client`] sends it requests.
+//!
+//! # A test
+//!
+//! Under virtual time, the clock advances as soon as every task is waiting, so minutes pass in a
+//! moment. Put this in `tests/restarts.rs`, and run `cargo test`:
+//!
+//! ```test_harness
+//! use std::time::Duration;
+//!
+//! use coracle::{Cluster, ClusterClock, Condition};
+//!
+//! // This program exits at once, but its pod expects it to keep running.
+//! const SERVER: &str = r#"(module (func (export "_start")))"#;
+//! const POD: &str = "
+//! apiVersion: v1
+//! kind: Pod
+//! metadata: {name: server}
+//! spec:
+//!   containers: [{name: main, image: server}]
+//! ";
+//!
+//! # #[cfg(feature = "wasm")]
+//! #[tokio::test(start_paused = true)]
+//! async fn a_server_that_exits_restarts_with_growing_delays() -> Result<(), coracle::Error> {
+//!     let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(1).start().await?;
+//!     let start = cluster.now();
+//!     cluster.import_image("server", SERVER).await?;
+//!     cluster.apply(POD).await?;
+//!
+//!     let restarted = Condition::when(|pod: &serde_json::Value| {
+//!         pod["status"]["containerStatuses"][0]["restartCount"] == 6
+//!     });
+//!     cluster.wait_for("pod/server", restarted, Duration::from_mins(10)).await?;
+//!     assert!(cluster.now() > start + Duration::from_mins(5));
+//!     cluster.shutdown().await
+//! }
+//! ```
+//!
+//! The [`simulation`] module adds faults of networks, machines and disks.
+//!
+//! # Stability
+//!
 //! This crate is the embedding API. The `coracle-*` crates that it depends on implement the
-//! cluster, and have no stable API of their own.
+//! cluster, and have no stable API of their own. Items that these pages omit may change too.
 //!
 //! # Features
 //!
