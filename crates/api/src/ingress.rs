@@ -5,6 +5,7 @@
 //! could take `/login` of any host.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Deserialize;
@@ -18,6 +19,23 @@ pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// The IngressClass annotation that lists, separated by commas, the hosts that all namespaces may
 /// use. An entry is a host, a wildcard, or `*` for all hosts.
 pub const SHARED_HOSTS: &str = "coracle.dev/shared-hosts";
+
+/// Reads an address or a CIDR range, and returns it as `ADDRESS/PREFIX`.
+pub fn address_range(entry: &str) -> Option<String> {
+    let (address, prefix) = entry
+        .split_once('/')
+        .map_or((entry, None), |(address, prefix)| (address, Some(prefix)));
+    // Clients have canonical addresses, so a mapped range would deny nobody.
+    let address = address
+        .parse()
+        .ok()
+        .filter(|address: &IpAddr| *address == address.to_canonical())?;
+    let width = if address.is_ipv4() { 32 } else { 128 };
+    let prefix = prefix.map_or(Some(width), |prefix| {
+        prefix.parse::<u32>().ok().filter(|prefix| *prefix <= width)
+    })?;
+    Some(format!("{address}/{prefix}"))
+}
 
 /// The fields of an Ingress that decide which hosts it claims.
 #[derive(Debug, Default, Deserialize)]

@@ -651,6 +651,10 @@ pub(crate) struct Settings {
     /// Do not ask before a shorter retention destroys kept files
     #[arg(short = 'y', long, requires = "volume_retention")]
     pub(crate) yes: bool,
+    /// The proxies from which the Ingress accepts X-Forwarded-For and X-Forwarded-Proto: addresses
+    /// and CIDR ranges separated by commas, or `none`
+    #[arg(long, value_name = "RANGES", value_delimiter = ',')]
+    pub(crate) trusted_proxies: Option<Vec<String>>,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }

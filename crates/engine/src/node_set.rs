@@ -350,7 +350,7 @@ impl NodeSet {
         }
         let settings = view.typed::<SettingsObject>(&ClusterSettings::key());
         let interval = settings
-            .map_or_else(ClusterSettings::default, |object| object.spec)
+            .map_or_else(ClusterSettings::default, |object| object.spec.clone())
             .heartbeat_interval();
         self.heartbeat_interval = interval;
         self.step_all(|| Input::HeartbeatEvery(interval));

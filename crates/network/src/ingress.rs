@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::cluster::fake_node::is_fake;
+use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, NODES, SECRETS, SERVICES};
 use coracle_api::typed::Node;
@@ -36,6 +37,7 @@ mod path;
 mod pool;
 mod proxy;
 mod routes;
+mod trusted;
 mod upload;
 
 use certificates::Certificates;
@@ -331,7 +333,14 @@ fn addresses(view: &View) -> Vec<Value> {
 }
 
 /// The revisions that the rules and statuses depend on.
-fn changes(view: &View) -> [Revision; 5] {
-    [INGRESSES, INGRESS_CLASSES, SERVICES, SECRETS, NODES]
-        .map(|resource| view.last_change(&resource))
+fn changes(view: &View) -> [Revision; 6] {
+    [
+        INGRESSES,
+        INGRESS_CLASSES,
+        SERVICES,
+        SECRETS,
+        NODES,
+        SETTINGS,
+    ]
+    .map(|resource| view.last_change(&resource))
 }

@@ -32,6 +32,7 @@ fn resource(kind: &str) -> GroupResource {
         "Pod" => r::PODS,
         "Secret" => r::SECRETS,
         "Service" => r::SERVICES,
+        "Settings" => coracle_api::cluster::settings::SETTINGS,
         other => panic!("{other} is none of the kinds that tests use"),
     }
 }

@@ -309,7 +309,7 @@ impl View {
             return ClusterSettings::default();
         };
         match self.decode::<SettingsObject>(stored) {
-            Some(object) => object.spec,
+            Some(object) => object.spec.clone(),
             None => ClusterSettings {
                 pod_security: PodSecurityLevel::Restricted,
                 deny_service_external_ips: true,

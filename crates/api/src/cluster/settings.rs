@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::ingress::address_range;
 use crate::{GroupResource, ObjectKey};
 
 /// The resource that stores the settings.
@@ -19,6 +20,8 @@ pub const CLUSTERS: GroupResource = GroupResource::builtin("coracle.dev", "clust
 pub const NAME: &str = "cluster";
 /// The minimum store quota. It leaves some room beyond the objects of a new cluster.
 const STORE_QUOTA_MIN: u64 = 4 << 20;
+/// The maximum number of trusted proxies. The Ingress compares each request with them.
+const TRUSTED_PROXIES_MAX: usize = 100;
 /// The minimum number of heartbeats that a node sends per grace period.
 const HEARTBEATS_PER_GRACE: u32 = 4;
 /// The heartbeat interval, unless the grace period requires a shorter one. Kubelets renew their
@@ -61,7 +64,7 @@ impl std::str::FromStr for PodSecurityLevel {
 }
 
 /// A cluster's settings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterSettings {
     /// How many seconds a node may miss heartbeats before it counts as unreachable, from 2 to
@@ -94,6 +97,9 @@ pub struct ClusterSettings {
     /// How many seconds a node keeps the files of a deleted or replaced claim, up to 31,536,000
     /// (365 days). The default is a week, and 0 keeps none.
     pub volume_retention_seconds: u64,
+    /// Up to 100 addresses and CIDR ranges from which the Ingress accepts `X-Forwarded-For` and
+    /// `X-Forwarded-Proto`. By default, there are none.
+    pub trusted_proxies: Vec<String>,
 }
 
 impl Default for ClusterSettings {
@@ -106,12 +112,13 @@ impl Default for ClusterSettings {
             pod_security: PodSecurityLevel::Privileged,
             store_quota_bytes: 0,
             volume_retention_seconds: 7 * 86_400,
+            trusted_proxies: Vec::new(),
         }
     }
 }
 
 /// A setting that is out of range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
     #[error("the node grace period must be between 2 seconds and 1 hour")]
     NodeGrace,
@@ -123,6 +130,10 @@ pub enum SettingsError {
     StoreQuota,
     #[error("the volume retention must be at most 365 days")]
     VolumeRetention,
+    #[error("there can be at most {TRUSTED_PROXIES_MAX} trusted proxies")]
+    TooManyProxies,
+    #[error("the trusted proxy \"{0:.50}\" is not an address or CIDR range")]
+    InvalidProxy(String),
 }
 
 /// The stored object that holds the settings.
@@ -141,7 +152,12 @@ impl ClusterSettings {
 
     /// Returns the JSON object that stores these settings.
     pub fn body(&self) -> Value {
-        json!({"metadata": {"name": NAME}, "spec": self})
+        let mut spec = json!(self);
+        // As in Kubernetes' objects, an empty list is not stored.
+        if let Some(spec) = spec.as_object_mut() {
+            spec.retain(|_, value| !value.as_array().is_some_and(Vec::is_empty));
+        }
+        json!({"metadata": {"name": NAME}, "spec": spec})
     }
 
     /// How long a node may miss heartbeats before it counts as unreachable.
@@ -180,6 +196,12 @@ impl ClusterSettings {
         }
         if self.volume_retention_seconds > 365 * 86_400 {
             return Err(SettingsError::VolumeRetention);
+        }
+        if self.trusted_proxies.len() > TRUSTED_PROXIES_MAX {
+            return Err(SettingsError::TooManyProxies);
+        }
+        for proxy in &self.trusted_proxies {
+            address_range(proxy).ok_or_else(|| SettingsError::InvalidProxy(proxy.clone()))?;
         }
         Ok(())
     }
@@ -227,6 +249,10 @@ mod tests {
             },
             ClusterSettings {
                 store_quota_bytes: 1 << 20,
+                ..ClusterSettings::default()
+            },
+            ClusterSettings {
+                trusted_proxies: vec!["10.0.0.0/33".into()],
                 ..ClusterSettings::default()
             },
         ] {

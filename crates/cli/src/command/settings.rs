@@ -28,6 +28,13 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
         pod_security: args.pod_security,
         store_quota_bytes: args.store_quota,
         volume_retention_seconds: args.volume_retention,
+        trusted_proxies: args.trusted_proxies.map(|proxies| {
+            if proxies == ["none"] {
+                Vec::new()
+            } else {
+                proxies
+            }
+        }),
     };
     let settings = if change == SettingsChange::default() {
         connection.call(GetSettings, &(), &()).await?
@@ -45,6 +52,10 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
     );
     show("pod-security", settings.pod_security.as_str());
     show_seconds("volume-retention", settings.volume_retention_seconds);
+    match settings.trusted_proxies.as_slice() {
+        [] => show("trusted-proxies", "none"),
+        proxies => show("trusted-proxies", &proxies.join(",")),
+    }
     match settings.store_quota_bytes {
         0 => show("store-quota", "auto"),
         bytes => show("store-quota", &HumanBytes(bytes).to_string()),

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use coracle_api::ingress::address_range;
+
 use crate::dialer::is_within;
 
 /// The prefixes of ingress-nginx's annotations. Other controllers use the second one with the same
@@ -223,27 +225,12 @@ fn ranges(text: &str) -> Result<Vec<String>, RangesError> {
     if text.split(',').count() > RANGES_MAX {
         return Err(RangesError::TooMany);
     }
-    let range = |entry: &str| {
-        let (address, prefix) = entry
-            .split_once('/')
-            .map_or((entry, None), |(address, prefix)| (address, Some(prefix)));
-        // Clients have canonical addresses, so a mapped range would deny nobody.
-        let address = address
-            .parse()
-            .ok()
-            .filter(|address: &IpAddr| *address == address.to_canonical())?;
-        let width = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.map_or(Some(width), |prefix| {
-            prefix.parse::<u32>().ok().filter(|prefix| *prefix <= width)
-        })?;
-        Some(format!("{address}/{prefix}"))
-    };
     let entries = text
         .split(',')
         .map(str::trim)
         .filter(|entry| !entry.is_empty());
     entries
-        .map(|entry| range(entry).ok_or_else(|| RangesError::Invalid(entry.to_owned())))
+        .map(|entry| address_range(entry).ok_or_else(|| RangesError::Invalid(entry.to_owned())))
         .collect()
 }
 

@@ -17,7 +17,7 @@ use coracle_http::headers::{
 use coracle_runtime::HttpBody;
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderValue, Request, Response, StatusCode, Uri, Version, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, Full};
 use tokio::time::timeout;
@@ -28,6 +28,7 @@ use super::observed::Observed;
 use super::path::normalize;
 use super::pool::{Pool, PooledSender, Stream};
 use super::routes::{Routes, Target, app_protocol};
+use super::trusted::TrustedProxies;
 use super::upload::{Upload, UploadGuard};
 use crate::DataPlane;
 use crate::copy::copy_upgraded;
@@ -59,6 +60,36 @@ pub(super) struct Client {
     /// The port of the listener.
     pub(super) port: u16,
     pub(super) is_https: bool,
+}
+
+impl Client {
+    /// Returns the client for which this one forwards a request if it is a trusted proxy, and
+    /// otherwise itself.
+    fn original(
+        self,
+        trusted: &TrustedProxies,
+        headers: &HeaderMap,
+        host: &str,
+    ) -> Result<Self, Refusal> {
+        let Some(address) = trusted.client(self.address, headers) else {
+            return Err((
+                StatusCode::BAD_REQUEST,
+                "invalid X-Forwarded-For header".into(),
+            ));
+        };
+        let Some(is_https) = trusted.is_https(self.address, headers) else {
+            return Ok(Self { address, ..self });
+        };
+        // Most proxies pass a client's `X-Forwarded-Port` on unchecked.
+        let port = host
+            .rsplit_once(':')
+            .and_then(|(_, port)| port.parse().ok());
+        Ok(Self {
+            address,
+            port: port.unwrap_or(if is_https { 443 } else { 80 }),
+            is_https,
+        })
+    }
 }
 
 /// A client's upgraded connections. Canceling `closed` also closes the client's own connection.
@@ -104,7 +135,7 @@ impl Proxy {
     async fn forward<'a>(
         &self,
         routes: &'a Routes,
-        client: Client,
+        peer: Client,
         switched: &Switched,
         mut request: Request<HttpBody>,
         observed: &mut Option<Observed<'a>>,
@@ -112,6 +143,7 @@ impl Proxy {
         let host = host_of(&request)
             .ok_or_else(|| (StatusCode::BAD_REQUEST, "the request names no host".into()))?;
         let name = name_of(&host).ok_or_else(invalid_host)?;
+        let client = peer.original(&routes.trusted, request.headers(), &host)?;
         let path = normalized(request.uri()).ok_or_else(|| {
             (
                 StatusCode::BAD_REQUEST,
@@ -139,11 +171,16 @@ impl Proxy {
             ));
         }
         if target.options.needs_https && !client.is_https {
-            return self.to_https(name, &path);
+            // The clients of a proxy do not connect to this member's port.
+            let is_direct = routes
+                .trusted
+                .is_https(peer.address, request.headers())
+                .is_none();
+            return Self::redirect(name, self.https_port.filter(|_| is_direct), &path);
         }
         // The backend must see the same path that the rules matched.
         *request.uri_mut() = path.into();
-        let (to, speaks_http2) = service_port(&self.plane, target, client.address)?;
+        let (to, speaks_http2) = service_port(&self.plane, target, peer.address, client.address)?;
         // After a switch to HTTP/2 the client could ask for any path, and no rule would see it.
         let is_h2c = |protocols: &HeaderValue| {
             protocols
@@ -185,9 +222,12 @@ impl Proxy {
         Ok(response.map(|body| Box::pin(Counted { body, _open: open }) as HttpBody))
     }
 
-    fn to_https(&self, host: &str, path: &PathAndQuery) -> Result<Response<HttpBody>, Refusal> {
-        let port = self
-            .https_port
+    fn redirect(
+        host: &str,
+        https_port: Option<u16>,
+        path: &PathAndQuery,
+    ) -> Result<Response<HttpBody>, Refusal> {
+        let port = https_port
             .filter(|port| *port != 443)
             .map(|port| format!(":{port}"))
             .unwrap_or_default();
@@ -449,6 +489,7 @@ fn host_of<B>(request: &Request<B>) -> Option<String> {
 fn service_port(
     plane: &DataPlane,
     target: &Target,
+    peer: IpAddr,
     client: IpAddr,
 ) -> Result<(ServicePort, bool), Refusal> {
     let unavailable = |reason: String| (StatusCode::SERVICE_UNAVAILABLE, reason);
@@ -470,7 +511,8 @@ fn service_port(
             service.name, target.port
         ))
     })?;
-    let from = dialer::end_at(plane, &view, client);
+    // Policies apply to the connection, so that no header can pose as a pod or a node.
+    let from = dialer::end_at(plane, &view, peer);
     let is_http2 =
         app_protocol(&view, &service, port).is_some_and(|name| HTTP2_PROTOCOLS.contains(&&*name));
     Ok((

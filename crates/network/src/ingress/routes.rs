@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use super::annotations::Options;
 use super::path::comparable;
+use super::trusted::TrustedProxies;
 use crate::dialer;
 use crate::traffic::Traffic;
 
@@ -128,6 +129,7 @@ pub(crate) struct Routes {
     /// The hosts that must not be served at all, each with the Ingress that protects it.
     closed: BTreeMap<String, ObjectKey>,
     owners: Hosts,
+    pub(super) trusted: TrustedProxies,
     /// Hosts of rules that a certificate covers without naming them. They enter `secrets` last.
     covered: Vec<(String, ObjectKey)>,
     /// The Secret with a host's certificate.
@@ -149,6 +151,7 @@ impl Routes {
         );
         let mut routes = Self {
             owners,
+            trusted: TrustedProxies::new(&view.settings().trusted_proxies),
             ..Self::default()
         };
         // The older of two conflicting Ingresses wins.

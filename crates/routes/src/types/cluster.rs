@@ -65,7 +65,7 @@ pub struct OpenPorts {
 }
 
 /// The settings to change. The others keep their values; the response describes each setting.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct SettingsChange {
     /// 2 to 3,600 seconds.
@@ -92,6 +92,9 @@ pub struct SettingsChange {
     /// 0 to 31,536,000 seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_retention_seconds: Option<u64>,
+    /// Up to 100 addresses and CIDR ranges. They replace the present ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trusted_proxies: Option<Vec<String>>,
 }
 
 /// The options of a backup.

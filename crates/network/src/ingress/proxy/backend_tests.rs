@@ -483,3 +483,54 @@ async fn a_protected_site_is_never_open() {
         assert!(said.starts_with(answer), "{name}: {said}");
     }
 }
+
+fn behind_proxies(annotations: Value) -> Site {
+    let settings = json!({"kind": "Settings", "metadata": {"name": "cluster"},
+        "spec": {"trustedProxies": ["192.0.2.1", "172.16.0.0/12"]}});
+    Site::with(Pod::default(), annotations, &[settings])
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_allow_list_sees_the_client_that_trusted_proxies_name_and_no_forged_one() {
+    let allowed = "203.0.113.0/24,192.0.2.1";
+    let site = behind_proxies(json!({"ingress.kubernetes.io/allowlist-source-range": allowed}));
+    let status = async |peer: &str, lines: &[&str]| {
+        let mut request = Request::get("/");
+        for line in lines {
+            request = request.header("x-forwarded-for", *line);
+        }
+        site.ask(peer, request, full_body("")).await[..3].to_owned()
+    };
+    let proxy = "192.0.2.1";
+    assert_eq!(status(proxy, &[]).await, "200");
+    assert_eq!(status(proxy, &["198.51.100.1"]).await, "403");
+    assert_eq!(status("172.16.0.1", &["203.0.113.7"]).await, "200");
+    assert_eq!(status("192.0.2.2", &["203.0.113.7"]).await, "403");
+    assert_eq!(
+        status(proxy, &["x, 203.0.113.7:99, 172.16.0.1"]).await,
+        "200"
+    );
+    assert_eq!(status(proxy, &["::ffff:203.0.113.7"]).await, "200");
+    assert_eq!(status(proxy, &["203.0.113.7, 198.51.100.1"]).await, "403");
+    assert_eq!(status(proxy, &["203.0.113.7", "198.51.100.1"]).await, "403");
+    assert_eq!(status(proxy, &["203.0.113.7, unknown"]).await, "400");
+    assert_eq!(status(proxy, &[proxy; 17]).await, "400");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_redirect_to_https_ends_only_behind_a_trusted_proxy() {
+    let site = behind_proxies(json!({"ingress.kubernetes.io/force-ssl-redirect": "true"}));
+    let ask = async |peer: &str, scheme: &str| {
+        let request = Request::get("/").header("x-forwarded-proto", scheme);
+        site.ask(peer, request, full_body("")).await
+    };
+    assert!(ask("192.0.2.1", "https").await.starts_with("200"));
+    assert_eq!(
+        ask("192.0.2.1", "https, http").await,
+        "308 https://shop.example/"
+    );
+    assert_eq!(
+        ask("192.0.2.2", "https").await,
+        "308 https://shop.example:8443/"
+    );
+}
