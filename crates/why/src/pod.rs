@@ -220,7 +220,7 @@ pub(crate) fn find(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Finding {
     )
 }
 
-fn node_problem(view: &AuthorizedView<'_>, name: &str) -> Option<Finding> {
+pub(crate) fn node_problem(view: &AuthorizedView<'_>, name: &str) -> Option<Finding> {
     match view.object(NODES, "", name) {
         _ if name.is_empty() => None,
         Ok(Some(node)) => Some(node::outage(view, name, Node(&node))?.involving(node)),

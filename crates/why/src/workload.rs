@@ -100,6 +100,14 @@ pub(crate) fn replicated(view: &AuthorizedView<'_>, workload: Workload<'_>) -> F
     // An evicted pod remains after it has been replaced, and is no problem once the rollout is
     // complete.
     pods.retain(|pod| !is_complete || pod.attribute("status.phase") != "Failed");
+    // So does a deleted pod on a lost node, until that node returns and confirms its end.
+    let staying = pods.iter().filter(|pod| !pod.is_terminating()).count();
+    if staying as i64 >= desired && is_complete {
+        pods.retain(|pod| {
+            !pod.is_terminating()
+                || pod::node_problem(view, pod.attribute("spec.nodeName")).is_none()
+        });
+    }
     let rejected = if present < desired || updated < desired {
         rejection(view, workload.json())
     } else {

@@ -4,10 +4,12 @@ use std::fs;
 use std::net::TcpListener;
 
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::command_line::develop::{Dev, until_contains};
-use crate::harness::{Cluster, Docker, Guest, IMAGE, Options, User, eventually, http_get};
+use crate::harness::{
+    Cluster, Docker, Guest, IMAGE, Options, User, eventually, http_get, machines,
+};
 use crate::tests;
 
 tests! {
@@ -15,6 +17,7 @@ tests! {
     a_refusal_names_the_file_and_the_line_before_a_cluster_starts: [Compose],
     applying_again_changes_only_what_has_changed_and_keeps_volumes: [Compose],
     a_failed_dependency_holds_back_its_dependents_and_runs_again: [Compose],
+    a_service_that_has_failed_over_is_healthy_and_can_be_renamed_unless_it_left_files_behind: [Compose, Members(2)],
     dev_applies_each_change_and_outlasts_a_broken_file: [Compose],
     a_container_gets_its_user_its_files_and_a_filled_volume: [Compose, Docker, Fuse],
 }
@@ -259,4 +262,44 @@ configs: {{motto: {{content: "inline "}}}}
     let log = cluster.logs(&cluster.names("pods")[0]);
     assert_eq!(log, "33 built pa$$word inline copied mounted\n");
     cluster.coracle(&["delete", "-f", "compose.yaml"]).ok();
+}
+
+fn a_service_that_has_failed_over_is_healthy_and_can_be_renamed_unless_it_left_files_behind() {
+    let a = Cluster::with(&Options {
+        arguments: &["--name", "a"],
+        ..Options::default()
+    });
+    a.coracle(&["settings", "--node-grace", "8s", "--pod-toleration", "1s"])
+        .ok();
+    let mut b = a.joined(&machines::token(&a), &["--name", "b"]);
+    a.until_ready("node/b");
+    let apply = |web: &str, store: &str| {
+        let web = format!("{web}: {{{SERVER}}}");
+        let store = format!("{store}: {{{SERVER}, volumes: ['data:/data:nocopy']}}");
+        write_project(&a, &[&web, &store]);
+        a.coracle(&APPLY[..3])
+    };
+    a.patch("node/a", json!({"spec": {"unschedulable": true}}));
+    apply("web", "store").ok();
+    a.coracle(&APPLY).ok();
+    b.kill();
+    a.patch("node/a", json!({"spec": {"unschedulable": false}}));
+
+    let until_healthy = |service: &str| {
+        let subject = format!("deployment/{service}");
+        until_contains("verdict: Healthy", || {
+            a.coracle(&["why", &subject, "-o", "yaml"]).ok()
+        });
+    };
+    until_contains("a", || a.fields("pods", "/spec/nodeName").join(" "));
+    until_healthy("web");
+
+    let refusal = apply("site", "shop").fails();
+    assert!(
+        refusal.contains("uses files on the lost node b"),
+        "{refusal}"
+    );
+    assert_eq!(a.names("deployments"), ["store", "web"]);
+    apply("site", "store").ok();
+    until_healthy("site");
 }

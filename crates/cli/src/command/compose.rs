@@ -4,6 +4,7 @@
 //! once its dependencies meet their conditions. Later restarts have no order.
 
 mod existing;
+mod lost;
 mod writers;
 
 use std::collections::BTreeSet;
@@ -171,6 +172,7 @@ impl<'a> Stack<'a> {
         existing::check_ports_are_free(self, plan).await?;
         let missing = || plan.permanent.iter().filter(|object| !existing.has(object));
         let obsolete = existing.obsolete(plan);
+        lost::check_can_stop(self, &obsolete).await?;
         // The server would compare these with the objects that they replace.
         let is_comparable = |object: &&Value| !existing.must_replace(object);
         let checked = missing().chain(plan.objects().filter(is_comparable));
@@ -181,6 +183,7 @@ impl<'a> Stack<'a> {
         self.apply_quietly(checked, self.options.clone().dry_run(true))
             .await?;
         self.import_images(plan).await?;
+        lost::release(self).await?;
 
         // A renamed service must release its volumes before its successor starts.
         self.remove(&obsolete).await?;
@@ -285,7 +288,10 @@ impl<'a> Stack<'a> {
         let workloads = objects.iter().filter(|object| is_workload(object));
         for service in workloads.map(|workload| service_of(workload)) {
             let are_gone = |pods: &[Value]| pods.iter().all(|pod| service_of(pod) != service);
-            let stopped = self.until_pods(self.wait.unwrap_or(WAIT), are_gone).await;
+            let stopped = tokio::select! {
+                stopped = self.until_pods(self.wait.unwrap_or(WAIT), are_gone) => stopped,
+                never = lost::keep_releasing(self) => match never {},
+            };
             stopped.with_context(|| format!("the pods of {service} are still stopping"))?;
         }
         Ok(())
