@@ -7,6 +7,7 @@ mod nodes;
 mod permissions;
 mod services;
 mod storage;
+mod survival;
 mod workloads;
 
 use std::time::Duration;

@@ -403,7 +403,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "coracle-why",
-        &["api", "base", "controllers", "store", "volume"],
+        &["api", "base", "controllers", "scheduler", "store", "volume"],
     ),
     ("protobuf-build", &[]),
 ];

@@ -73,7 +73,7 @@ pub(crate) enum Command {
     Kv(crate::command::kv::Kv),
     /// Run SQL statements or migrations in a workload's SQLite database, or import or export it
     Sql(crate::command::sql::Sql),
-    /// Show members, nodes, unhealthy pods, addresses, disk usage and certificates
+    /// Show what is failing or at risk, and exit with code 3 if something needs attention
     Status(Status),
     /// Explain why a pod, workload, Service, claim or node is unhealthy
     Why(Why),

@@ -45,6 +45,7 @@ pub use manager::{Manager, Work, WorkId};
 pub use pod_index::PodIndex;
 pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};
+pub use storage::replicated_volume::failover::{Obstacle, obstacle_to_replacing};
 pub use storage::scope;
 
 /// Returns the controllers whose work is done by kube-apiserver and etcd in Kubernetes.

@@ -185,7 +185,7 @@ impl Node {
 }
 
 /// All nodes and the pods assigned to them.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterView {
     nodes: BTreeMap<Arc<str>, Node>,
     /// Nodes that pods are assigned to but that do not exist. Their pods are kept in case the node

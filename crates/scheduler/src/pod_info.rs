@@ -19,7 +19,7 @@ const SHARED_MAX: usize = 256;
 
 /// A pod's name and namespace, for large maps whose order does not matter. It compares faster than
 /// an [`ObjectKey`].
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PodKey(NameKey, Arc<str>);
 
 impl PodKey {

@@ -4,6 +4,7 @@
 //! still placed. This is safe because all that the scheduler knows about the cluster is derived
 //! from the view, and is rebuilt after a panic.
 
+mod forecast;
 mod reservation;
 mod search;
 
@@ -17,6 +18,7 @@ use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_base::{Instant, Now, Rng, TokenBucket, caught};
 use coracle_store::{Change, Sweep, View};
 
+pub use self::forecast::{Forecast, Misfit};
 use self::reservation::Reservation;
 pub use self::search::fits_elsewhere;
 use crate::cluster_view::{ClusterView, NodeSpec};

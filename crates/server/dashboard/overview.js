@@ -25,6 +25,7 @@ export function overviewPage(scope, namespace) {
     const unhealthy = [...withTone(pods, 'bad'), ...withTone(pods, 'wait')];
     const replicated = (volumes.value?.volumes ?? []).filter(({ claim }) => !namespace || claim?.startsWith(`${namespace}/`));
     const risks = status.value?.claimRisks ?? [];
+    const atRisk = status.value?.workloadRisks ?? [];
     const failing = status.value?.failing ?? [];
     const totals = [
       pods.isLoaded && `${count(withTone(pods, 'good').length, 'pod')} ready${namespace && ` in ${namespace}`}.`,
@@ -35,6 +36,7 @@ export function overviewPage(scope, namespace) {
       unhealthy.length > 0 && section('Pods that are not healthy', trouble(pods, unhealthy, status.value?.pods?.unhealthy ?? [])),
       failing.length > 0 && section('Failing workloads and Services', failures(failing)),
       (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),
+      atRisk.length > 0 && section('Workloads at risk', workloadRisks(atRisk)),
       replicated.length + risks.length > 0 && section('Volumes', h('div', {}, risks.map((risk) => h('p', {}, quiet(risk))), replicated.length > 0 && copies(replicated))),
       section('Services and their callers', calls(({ namespace, name }) => !BUILT_IN.includes(`${namespace}/${name}`))),
     ];
@@ -79,6 +81,12 @@ function failures(objects) {
       dot('bad'), h('div', {}, h('a.item', { href: href(id, { namespace, name }, 'why') }, subject), quiet(cause)));
   };
   return limited(objects, (shown) => h('ul.card', {}, shown.map(line)), TROUBLE_MAX);
+}
+
+function workloadRisks(risks) {
+  const line = ({ node, namespace, subjects, cause }) => h('li.moment', { 'data-key': `${node}/${namespace}/${subjects[0]}` },
+    dot('wait'), h('div', {}, h('span.item', {}, `Without ${node}: ${subjects.join(', ')} in ${namespace}`), quiet(cause)));
+  return limited(risks, (shown) => h('ul.card', {}, shown.map(line)), TROUBLE_MAX);
 }
 
 function copies(volumes) {

@@ -123,7 +123,7 @@ fn risk_of(view: &AuthorizedView<'_>, object: &Object) -> Option<Risk> {
 
 /// Returns the state of a volume's nodes, or `None` if the caller may not read them. A member that
 /// does not respond counts as down, because without a leader nothing can update its Node.
-fn observe(view: &AuthorizedView<'_>, volume: &ReplicatedVolume) -> Option<Observed> {
+pub(crate) fn observe(view: &AuthorizedView<'_>, volume: &ReplicatedVolume) -> Option<Observed> {
     let mut nodes = BTreeMap::new();
     for copy in &volume.placement.copies {
         nodes.insert(copy.node.as_str(), view.object(NODES, "", &copy.node).ok()?);
@@ -272,7 +272,7 @@ fn describe(volume: &ReplicatedVolume, copy: &PlacedCopy, observed: &Observed) -
         Some(CopyState::Lost) => "is lost or damaged",
         Some(CopyState::Stalled) if report.is_some_and(|it| it.full) => "has a full disk",
         Some(CopyState::Stalled) if report.is_some_and(|it| it.lacks_descriptors) => {
-            "is waiting for file descriptors, which `coracle status` lists"
+            "is waiting for file descriptors, which `coracle status --all` lists"
         }
         Some(CopyState::Stalled) => "has a disk that hangs or fails",
         Some(CopyState::Stopping) => "is stopped",

@@ -20,6 +20,7 @@ mod node;
 mod overview;
 mod pod;
 mod service;
+mod survival;
 mod value;
 mod verdicts;
 mod view;
@@ -36,6 +37,7 @@ pub use overview::{
     BudgetUsage, Certificate, HealthSummary, Holder, Machine, NodePort, Overview, UnhealthyObject,
     overview,
 };
+pub use survival::WorkloadRisk;
 pub use value::relative;
 #[doc(hidden)]
 pub use value::{line, pluralize};

@@ -162,6 +162,12 @@ impl Members {
         self.items.len() == 1 || self.spare_voters().is_some()
     }
 
+    /// Whether the observer would still reach a majority without the member of this name.
+    pub(crate) fn has_majority_without(&self, name: &str) -> bool {
+        let votes = self.items.iter().any(|it| it.name == name && it.votes);
+        self.spare_voters().is_some_and(|spare| spare > 0 || !votes)
+    }
+
     /// How many more voters may fail, or `None` without a majority.
     fn spare_voters(&self) -> Option<usize> {
         let voters = self.items.iter().filter(|member| member.votes);

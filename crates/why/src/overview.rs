@@ -1,19 +1,20 @@
 //! A summary of a cluster that fits on one screen.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::resources::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES};
 use coracle_api::typed::{AnyObject, Service};
-use coracle_api::{Fields, Object};
+use coracle_api::{Fields, Object, ObjectKey};
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::explanation::find;
 use crate::value::{namespace, title};
-use crate::verdicts::{ABOVE_PODS, Examined, unhealthy};
+use crate::verdicts::{ABOVE_PODS, EXAMINED_MAX, Examined, unhealthy};
 use crate::view::to_json;
-use crate::{AuthorizedView, Log, Members, Verdict, claim, copies, pod};
+use crate::{AuthorizedView, Log, Members, Verdict, WorkloadRisk, claim, copies, pod, survival};
 
 /// The maximum number of unhealthy nodes, of unhealthy pods and of other objects that an overview explains.
 const UNHEALTHY_MAX: usize = 10;
@@ -47,6 +48,10 @@ pub struct Overview {
     /// empty for a cluster with one member, and for a caller who may not read members and volumes.
     #[serde(default, rename = "claimRisks")]
     pub claim_risks: Vec<String>,
+    /// The workloads that would be left without a working pod by the loss of one more node. It is
+    /// empty for a cluster with one member, and if `unread` names a reason.
+    #[serde(default, rename = "workloadRisks")]
+    pub workload_risks: Vec<WorkloadRisk>,
     /// The first hundred node ports.
     pub services: Vec<NodePort>,
     /// The sources that could not be read, each with the reason.
@@ -121,7 +126,11 @@ pub struct HealthSummary {
     pub total: usize,
     /// The number of healthy objects.
     pub healthy: usize,
-    /// The first ten unhealthy objects.
+    /// Whether one of them has failed. One that is starting, stopping or cordoned has not, and an
+    /// ended pod of a healthy workload does not count.
+    #[serde(default, rename = "needsAttention")]
+    pub needs_attention: bool,
+    /// Ten of the unhealthy objects. If any needs attention, one of these does.
     pub unhealthy: Vec<UnhealthyObject>,
 }
 
@@ -188,15 +197,18 @@ pub fn overview(view: &AuthorizedView<'_>, namespace: &str, machine: Option<Mach
     let services = view.list(SERVICES, namespace).unwrap_or_default();
     let mut members = view.members.cloned();
     let mut claim_risks = Vec::new();
+    let mut workload_risks = Vec::new();
     if let Some(members) = members.as_mut().filter(|members| members.items.len() > 1) {
-        match copies::risks(view) {
-            Some(risks) if risks.is_empty() => {}
-            Some(risks) => {
-                members.limit_summary("some claims do not");
-                claim_risks = risks;
-            }
-            None => members.limit_summary("its claims may not"),
+        let claims = copies::risks(view);
+        let workloads = survival::risks(view, namespace);
+        match (workloads.as_deref(), claims.as_deref()) {
+            (Some([_, ..]), _) => members.limit_summary("some workloads do not"),
+            (_, Some([_, ..])) => members.limit_summary("some claims do not"),
+            (None, _) | (_, None) => members.limit_summary("its workloads may not"),
+            _ => {}
         }
+        claim_risks = claims.unwrap_or_default();
+        workload_risks = workloads.unwrap_or_default();
     }
     Overview {
         now: view.now.rfc3339(),
@@ -207,6 +219,7 @@ pub fn overview(view: &AuthorizedView<'_>, namespace: &str, machine: Option<Mach
             .map(Timestamp::rfc3339),
         members,
         claim_risks,
+        workload_risks,
         machine,
         nodes: view
             .list(NODES, "")
@@ -233,6 +246,10 @@ fn summarize(
 ) -> HealthSummary {
     let total = objects.len();
     objects.retain(|object| !is_healthy(object));
+    let failed = first_failed(view, &objects);
+    if let Some(hidden) = failed.filter(|index| *index >= UNHEALTHY_MAX) {
+        objects.swap(0, hidden);
+    }
     let unhealthy = objects.iter().take(UNHEALTHY_MAX).map(|object| {
         let object = to_json(object);
         let finding = find(view, &object);
@@ -241,8 +258,34 @@ fn summarize(
     HealthSummary {
         total,
         healthy: total - objects.len(),
+        needs_attention: failed.is_some(),
         unhealthy: unhealthy.collect(),
     }
+}
+
+/// Returns the index of the first of these unhealthy nodes or pods that needs attention. One that
+/// is beyond the limit counts as such, because it may have failed.
+fn first_failed(view: &AuthorizedView<'_>, objects: &[&Arc<Object>]) -> Option<usize> {
+    let has_failed = |object: &Value| {
+        matches!(
+            find(view, object).verdict,
+            Verdict::Failing | Verdict::Unknown
+        )
+    };
+    let has_recovered = |key: &ObjectKey| {
+        ABOVE_PODS.contains(&key.resource) && {
+            let workload = view.object(key.resource.clone(), &key.namespace, &key.name);
+            matches!(workload, Ok(Some(workload)) if !has_failed(&workload))
+        }
+    };
+    let mut workloads = BTreeMap::new();
+    let failed = objects.iter().take(EXAMINED_MAX).position(|object| {
+        let is_left_over = object.is_terminating() || object.attribute("status.phase") == "Failed";
+        let workload = workloads.entry(view.workload_key(object));
+        let is_replaced = is_left_over && *workload.or_insert_with_key(has_recovered);
+        !is_replaced && has_failed(&to_json(object))
+    });
+    failed.or((objects.len() > EXAMINED_MAX).then_some(EXAMINED_MAX))
 }
 
 /// Returns the failures that the summary of the pods does not show, such as a wrong `targetPort` or

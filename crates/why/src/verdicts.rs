@@ -27,7 +27,7 @@ pub(crate) const ABOVE_PODS: [GroupResource; 8] = [
     SERVICES,
 ];
 /// The maximum number of objects of one kind that are examined. Healthy pods do not count.
-const EXAMINED_MAX: usize = 500;
+pub(crate) const EXAMINED_MAX: usize = 500;
 
 /// The objects that are not healthy.
 #[derive(Clone, Debug, Serialize, Deserialize)]

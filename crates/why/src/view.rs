@@ -1,5 +1,5 @@
-//! The part of a cluster that one caller may read. No other module has access to the view, so no
-//! explanation can bypass a permission check.
+//! The part of a cluster that one caller may read. Other modules reach the state only through
+//! its permission checks.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use coracle_api::events::incident::{self, is_incident};
-use coracle_api::resources::{EVENTS, PERSISTENT_VOLUME_CLAIMS, PODS, kind_of};
+use coracle_api::resources::{
+    EVENTS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, kind_of,
+};
 use coracle_api::typed::{AnyObject, Event};
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Uid};
 use coracle_base::Timestamp;
@@ -171,6 +173,29 @@ impl<'a> AuthorizedView<'a> {
     /// Returns whether the caller may list a resource in a namespace.
     pub(crate) fn may_list(&self, resource: GroupResource, namespace: &str) -> bool {
         self.check(&ObjectKey::new(resource, namespace, "")).is_ok()
+    }
+
+    /// Returns the state for a forecast of scheduling, if the caller may list what that reveals.
+    pub(crate) fn for_scheduling(&self) -> Option<&'a View> {
+        let revealed = [
+            NAMESPACES,
+            NODES,
+            PODS,
+            PERSISTENT_VOLUMES,
+            PERSISTENT_VOLUME_CLAIMS,
+        ];
+        let is_allowed = revealed.into_iter().all(|it| self.may_list(it, ""));
+        is_allowed.then_some(self.view)
+    }
+
+    /// Notes a source that was not read for a reason other than permissions.
+    pub(crate) fn skip(&self, source_and_reason: String) {
+        self.unread.borrow_mut().insert(source_and_reason);
+    }
+
+    /// Returns the key of the workload of a pod that the caller has read.
+    pub(crate) fn workload_key(&self, pod: &Object) -> ObjectKey {
+        self.view.workload_of(pod).key().clone()
     }
 
     /// Returns the UID of the workload of a pod that the caller has read.

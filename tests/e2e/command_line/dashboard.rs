@@ -171,6 +171,7 @@ fn the_pods_of_a_lost_member_do_not_count_as_ready() {
     let mut browser = Browser::start(desk.directory());
     browser.open(desk.coracle(&["dashboard"]).ok().trim());
     browser.expect_text("1 pod ready");
+    browser.expect_text("Without laptop: pod/far in default");
     laptop.signal("KILL");
     browser.expect_text("0 pods ready");
     browser.type_keys("j\r");
@@ -240,7 +241,12 @@ fn a_deployment_plots_the_requests_of_its_pods() {
     browser.expect_text("1 pod is failing.");
     let list = cluster.coracle(&["list"]).ok();
     assert!(list.contains("1/1 ready, failing"), "{list}");
-    assert!(cluster.coracle(&["status"]).ok().contains("0 of 1 healthy"));
+    assert!(
+        cluster
+            .coracle(&["status"])
+            .needs_attention("Pods")
+            .contains("0 of 1 healthy")
+    );
     assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
 }
 

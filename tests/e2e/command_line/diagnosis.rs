@@ -53,7 +53,7 @@ fn a_guest_that_listens_only_on_loopback_is_named_by_every_command() {
     );
     let cause =
         "service/web: The program listens only on 127.0.0.1:8080, so the Service cannot reach it.";
-    until_contains(cause, || coracle("status"));
+    until_contains(cause, || cluster.coracle(&["status"]).reported());
     until_contains(cause, || coracle("list"));
     until_contains(
         "On port 8080, the program listens only on 127.0.0.1",
@@ -76,7 +76,7 @@ fn a_crash_outlasts_a_restart_of_the_member_which_is_no_failure() {
     cluster.signal("TERM");
     cluster.start(&[]);
     let why = until_contains("ended with a restart of node", || {
-        let status = cluster.coracle(&["status"]).ok();
+        let status = cluster.coracle(&["status"]).reported();
         assert!(!status.contains("lost container"), "{status}");
         cluster.coracle(&["why", "api"]).ok()
     });
@@ -180,7 +180,7 @@ fn two_machines_that_join_at_once_do_not_warn_about_each_other() {
     });
     joined.iter_mut().for_each(Cluster::until_up);
     until_contains("survives the loss of 1 voter", || {
-        first.coracle(&["status"]).ok()
+        first.coracle(&["status"]).reported()
     });
     for output in joined.iter().map(Cluster::output) {
         assert!(!output.contains("WARN coracle_peers"), "{output}");

@@ -100,7 +100,7 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
             Err(explanation)
         }
     });
-    let status = coracle("status").ok();
+    let status = coracle("status").reported();
     for part in [
         "leader",
         "2 of 3 healthy",
@@ -157,7 +157,7 @@ fn the_status_gives_no_address_for_the_port_of_another_program() {
         );
     }
     let status = eventually("the free port is open", || {
-        let status = cluster.coracle(&["status"]).ok();
+        let status = cluster.coracle(&["status"]).needs_attention("Services");
         if status.contains(":30124") {
             Ok(status)
         } else {

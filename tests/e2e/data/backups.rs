@@ -275,7 +275,7 @@ fn scheduled_backups_are_pruned_and_a_lost_directory_is_reported() {
     cluster.start(&["--listen", &address]);
     let until_status = |cluster: &Cluster, holds: fn(&str) -> bool| {
         eventually("the status has changed", || {
-            let status = run(cluster, "status").ok();
+            let status = run(cluster, "status").reported();
             if holds(&status) {
                 Ok(status)
             } else {
@@ -284,6 +284,7 @@ fn scheduled_backups_are_pruned_and_a_lost_directory_is_reported() {
         })
     };
     let status = until_status(&cluster, |it| it.contains("the last backup failed"));
+    run(&cluster, "status").needs_attention("Backups");
     check_has(&status, "last complete one");
     assert!(!directory.exists());
 

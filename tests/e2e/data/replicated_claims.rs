@@ -172,6 +172,10 @@ fn status_and_why_show_the_copies_and_name_a_claim_that_has_only_one() {
 
     Notes::start(&a, "photos", "b");
     let status = a.coracle(&["status"]).ok();
+    let risk = "without b: statefulset/photos: Its claim photos is local to that machine.";
+    assert!(status.contains(risk), "{status}");
+    assert!(!status.contains("statefulset/notes"), "{status}");
+    assert!(!status.contains("lookup threads"), "{status}");
     assert!(status.contains("One copy: default/photos."), "{status}");
     assert!(!status.contains("The cluster survives"), "{status}");
 }
@@ -194,7 +198,9 @@ fn a_member_that_stops_hands_over_its_claim_and_its_copy_is_rebuilt_after_its_re
     until_printed(&a, &["why", "pvc/notes"], cause);
     until_printed(&a, &["volume", "list"], "c (stopped)");
     until_printed(&a, &["status"], "Node c was shut down.");
-    let status = a.coracle(&["status"]).ok();
+    let status = a.coracle(&["status"]).needs_attention("Members");
+    a.coracle(&["status", "-o", "json"])
+        .needs_attention("Volumes");
     assert!(!status.contains("cannot reach c"), "{status}");
 
     let _d = a.joined(&machines::token(&a), &["--name", "d"]);
@@ -208,6 +214,8 @@ fn one_of_two_machines_gives_up_its_copy_before_it_is_removed() {
     let [a, _b] = two();
     let notes = notes_on(&a, "b");
     until_printed(&a, &["status"], "Two copies: default/notes.");
+    let risk = "without a: statefulset/notes: Its claim notes would have no majority of copies.";
+    until_printed(&a, &["status"], risk);
     a.coracle(&["members", "remove", "b"]).ok();
     notes.until_served(&a, &["monday"]);
     notes.add(&a, "tuesday");

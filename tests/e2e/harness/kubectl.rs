@@ -38,6 +38,23 @@ impl CommandOutput {
         self.stdout
     }
 
+    /// Asserts that `coracle status` reported on the cluster, healthy or not, and returns its stdout.
+    #[track_caller]
+    pub(crate) fn reported(self) -> String {
+        assert!(matches!(self.code, Some(0 | 3)), "no status: {self:?}");
+        self.stdout
+    }
+
+    /// Asserts that `coracle status` asked for attention to a section, and returns its stdout.
+    #[track_caller]
+    pub(crate) fn needs_attention(self, section: &str) -> String {
+        assert!(
+            self.code == Some(3) && self.stderr.contains(section),
+            "{self:?}"
+        );
+        self.stdout
+    }
+
     /// Asserts that the command failed, and returns its stderr.
     #[track_caller]
     pub(crate) fn fails(self) -> String {

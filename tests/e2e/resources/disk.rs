@@ -403,6 +403,6 @@ fn a_deleted_file_of_a_claim_frees_the_disk_while_the_program_keeps_writing() {
             Err(stored())
         }
     });
-    let status = cluster.coracle(&["status"]).ok();
+    let status = cluster.coracle(&["status", "--all"]).reported();
     assert!(status.contains("volume logs"), "{status}");
 }

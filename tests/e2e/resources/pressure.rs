@@ -260,7 +260,12 @@ fn disk_pressure_evicts_compiled_code_and_the_pod_with_files_and_is_reported() {
     let message = disk.and_then(|disk| disk["message"].as_str()).unwrap();
     assert!(message.starts_with("kubelet has disk pressure (nodefs.available fell to "));
     let cause = &format!("Node small reports DiskPressure: {message}; and PIDPressure");
-    assert!(cluster.coracle(&["status"]).ok().contains(cause));
+    assert!(
+        cluster
+            .coracle(&["status"])
+            .needs_attention("Nodes")
+            .contains(cause)
+    );
     cluster.apply(&pod("new", "idle", &json!({})));
     eventually("the pending pod's cause is the node's pressure", || {
         let explanation = cluster.coracle(&["why", "pod/new"]).ok();

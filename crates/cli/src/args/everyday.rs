@@ -11,6 +11,9 @@ pub(crate) struct Status {
     /// Only show pods and Services in this namespace
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
+    /// Show all budgets and all workloads at risk
+    #[arg(long)]
+    pub(crate) all: bool,
     /// Print the result as JSON or YAML
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,

@@ -3,12 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use coracle::cli::shell_word;
+use coracle_base::Timestamp;
 use coracle_routes::table::{GetStatus, ListPorts, ListVolumes};
-use coracle_routes::types::StatusParameters;
+use coracle_routes::types::{CopyState, OpenPorts, StatusParameters, VolumeList};
 use coracle_why::{
-    BudgetUsage, HealthSummary, Machine, Members, Overview, Role, UnhealthyObject, relative,
+    BudgetUsage, HealthSummary, Machine, Members, NodePort, Overview, Role, UnhealthyObject,
+    WorkloadRisk, relative,
 };
 use indicatif::HumanBytes;
 
@@ -16,13 +18,23 @@ use super::snapshot::record;
 use super::volume::replicated;
 use crate::args::{ClusterSelector, Status};
 use crate::connection::{self, Connection};
-use crate::failure::advised;
+use crate::failure::{WithExitCode, advised};
 use crate::terminal::{Tone, columns, paint, print_documents, print_line};
 
 /// The maximum number of node ports shown.
 const PORTS_SHOWN: usize = 8;
 /// The maximum number of replicated volumes shown.
 const VOLUMES_SHOWN: usize = 8;
+/// The maximum number of risks shown without `--all`, and of workloads for each.
+const RISKS_SHOWN: usize = 8;
+const SUBJECTS_SHOWN: usize = 3;
+/// A certificate needs attention for this long before it expires.
+const EXPIRY_NOTICE: Duration = Duration::from_hours(7 * 24);
+/// Codes 1 and 2 mean that there is no status, and that the arguments are invalid.
+const NEEDS_ATTENTION: WithExitCode = WithExitCode {
+    code: 3,
+    message: "the cluster needs attention",
+};
 /// A disk gets a warning if its free space is less than its size divided by this.
 const DISK_LOW_DIVISOR: u64 = 20;
 /// How long `version` waits for a cluster.
@@ -31,7 +43,7 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run(status: Status) -> Result<()> {
     let connection = connection::connect(&status.selector).await?;
     let parameters = StatusParameters {
-        namespace: status.namespace.unwrap_or_default(),
+        namespace: status.namespace.clone().unwrap_or_default(),
     };
     let response = connection.call_unchecked(GetStatus, &parameters, &()).await;
     let what = || format!("no status from {}", connection.server());
@@ -43,8 +55,108 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         // Print the raw JSON, because a newer member may report fields that this binary does not
         // know.
         print_documents(output, &[serde_json::from_slice(response.body())?]);
+    }
+    let overview = connection::decode::<GetStatus>(response)?;
+    let report = Report {
+        volumes: connection
+            .call(ListVolumes, &(), &())
+            .await
+            .unwrap_or_default(),
+        backups: record::summary(&connection, overview.members.as_ref(), &overview.now).await,
+        open: connection.call(ListPorts, &(), &()).await.ok(),
+        overview,
+    };
+    let concerns = report.concerns();
+    if status.output.is_none() {
+        print(&connection, &status, report);
+    }
+    if concerns.is_empty() {
         return Ok(());
     }
+    Err(anyhow!("see {}", concerns.join(", ")).context(NEEDS_ATTENTION))
+}
+
+/// All that the command shows. A part that the caller may not read is empty.
+struct Report {
+    overview: Overview,
+    volumes: VolumeList,
+    backups: record::Summary,
+    open: Option<OpenPorts>,
+}
+
+impl Report {
+    /// Returns the titles of the sections that need attention. A risk does not count, because an
+    /// owner who accepts it would never see a success again.
+    fn concerns(&self) -> Vec<&'static str> {
+        let overview = &self.overview;
+        let machine = overview.machine.as_ref();
+        let members = overview.members.as_ref().is_some_and(|members| {
+            let is_any_away = members.items.iter().any(|it| it.role == Role::Unreachable);
+            is_any_away || members.leader.is_none() || !members.warnings.is_empty()
+        });
+        let volumes = self.volumes.volumes.iter().any(|volume| {
+            use CopyState::{Lost, Stalled, Stopped, Unreachable};
+            let mut states = volume.copies.iter().map(|copy| copy.state);
+            volume.outage.is_some()
+                || states.any(|it| matches!(it, Lost | Stalled | Stopped | Unreachable))
+        });
+        let mut ports = overview.services.iter();
+        let mut certificates = machine.iter().flat_map(|machine| &machine.certificates);
+        let sections = [
+            ("Members", members),
+            ("Nodes", overview.nodes.iter().any(|it| it.needs_attention)),
+            ("Pods", overview.pods.iter().any(|it| it.needs_attention)),
+            ("Failing", !overview.failing.is_empty()),
+            ("Volumes", volumes),
+            ("Backups", self.backups.needs_attention),
+            (
+                "Services",
+                ports.any(|it| is_closed(it, self.open.as_ref())),
+            ),
+            ("Data", machine.is_some_and(is_disk_low)),
+            ("Store", machine.is_some_and(is_store_full)),
+            (
+                "Certificates",
+                certificates.any(|it| is_soon(&it.expires, &overview.now)),
+            ),
+            // Without the pods, a success would mean nothing.
+            ("Not read", overview.pods.is_none()),
+        ];
+        let sections = sections.into_iter();
+        sections
+            .filter_map(|(title, is_concern)| is_concern.then_some(title))
+            .collect()
+    }
+}
+
+fn is_closed(port: &NodePort, open: Option<&OpenPorts>) -> bool {
+    port.protocol == "TCP" && open.is_some_and(|open| !open.tcp.contains(&port.port))
+}
+
+fn is_disk_low(machine: &Machine) -> bool {
+    let space = machine.disk_free_bytes.zip(machine.disk_bytes);
+    space.is_some_and(|(free, all)| free < all / DISK_LOW_DIVISOR)
+}
+
+fn is_store_full(machine: &Machine) -> bool {
+    machine
+        .store_quota_bytes
+        .is_some_and(|quota| machine.store_bytes >= quota)
+}
+
+fn is_soon(expiry: &str, now: &str) -> bool {
+    let times = Timestamp::parse(expiry)
+        .ok()
+        .zip(Timestamp::parse(now).ok());
+    times.is_some_and(|(expiry, now)| expiry.saturating_since(now) < EXPIRY_NOTICE)
+}
+
+/// One namespace may use only a share of a budget, so it runs short well before the limit.
+fn is_short(budget: &BudgetUsage) -> bool {
+    budget.waiting > 0 || budget.used > budget.limit / 2
+}
+
+fn print(connection: &Connection, status: &Status, report: Report) {
     let Overview {
         now,
         version,
@@ -55,9 +167,10 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         pods,
         failing,
         claim_risks,
-        services,
+        workload_risks,
+        mut services,
         unread,
-    } = connection::decode::<GetStatus>(response)?;
+    } = report.overview;
     let created = created
         .map(|created| format!(", created {}", relative(&created, &now)))
         .unwrap_or_default();
@@ -74,25 +187,19 @@ pub(crate) async fn run(status: Status) -> Result<()> {
             .iter()
             .flat_map(|members| member_lines(members, machine.as_ref(), &now)),
     );
-    let health = |summary| health_lines(&connection, summary);
+    let health = |summary| health_lines(connection, summary);
     section("Nodes", nodes.iter().flat_map(health));
     section("Pods", pods.iter().flat_map(health));
-    let failures = cause_lines(&connection, &failing).map(|line| paint(Tone::Bad, &line));
+    let failures = cause_lines(connection, &failing).map(|line| paint(Tone::Bad, &line));
     section("Failing", failures);
-    section("Volumes", volume_lines(&connection, &claim_risks).await);
-    section(
-        "Backups",
-        record::status_lines(&connection, members.as_ref(), &now).await,
-    );
-    // If the caller lacks permission to list open ports, show all addresses.
-    let open = connection.call(ListPorts, &(), &()).await.ok();
+    section("At risk", risk_lines(connection, status, &workload_risks));
+    section("Volumes", volume_lines(&report.volumes, &claim_risks));
+    section("Backups", report.backups.lines);
+    let open = report.open.as_ref();
+    services.sort_by_key(|port| !is_closed(port, open));
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {
         let name = format!("{}/{}", port.namespace, port.name);
-        if port.protocol == "TCP"
-            && open
-                .as_ref()
-                .is_some_and(|open| !open.tcp.contains(&port.port))
-        {
+        if is_closed(port, open) {
             return [
                 name,
                 format!(
@@ -120,7 +227,12 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     if let Some(machine) = &machine {
         section("Data", [disk(machine)]);
         section("Store", store(machine));
-        let budgets: Vec<_> = machine.budgets.iter().map(budget_row).collect();
+        let budgets: Vec<_> = machine
+            .budgets
+            .iter()
+            .filter(|budget| status.all || is_short(budget))
+            .map(budget_row)
+            .collect();
         section("Budgets", columns(&budgets));
         let expiries = machine.certificates.iter().map(|certificate| {
             let name = &certificate.name;
@@ -141,10 +253,30 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         print_line(&format!(
             "\nMore: coracle why {}{}",
             first.subject,
-            scope(&connection, first)
+            scope(connection, first)
         ));
     }
-    Ok(())
+}
+
+fn risk_lines(connection: &Connection, status: &Status, risks: &[WorkloadRisk]) -> Vec<String> {
+    let limit = |shown| if status.all { usize::MAX } else { shown };
+    let shown = risks.iter().take(limit(RISKS_SHOWN));
+    let lines = shown.map(|risk| {
+        let mut subjects = risk.subjects.clone();
+        let hidden = subjects.split_off(subjects.len().min(limit(SUBJECTS_SHOWN)));
+        subjects.extend((!hidden.is_empty()).then(|| format!("and {} more", hidden.len())));
+        let line = format!(
+            "without {}: {}{}: {}",
+            risk.node,
+            subjects.join(", "),
+            connection.namespace_flag(&risk.namespace),
+            risk.cause
+        );
+        paint(Tone::Warning, &line)
+    });
+    let more = (risks.len() > limit(RISKS_SHOWN))
+        .then(|| "`coracle status --all` shows the others.".to_owned());
+    lines.chain(more).collect()
 }
 
 /// Explains how to regain quorum without losing data, and then suggests recovery as a last resort.
@@ -227,10 +359,9 @@ fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<
         .collect()
 }
 
-/// Returns the copies of the replicated volumes, if the caller may list them, and then the risks.
-async fn volume_lines(connection: &Connection, risks: &[String]) -> Vec<String> {
-    let list = connection.call(ListVolumes, &(), &()).await;
-    let volumes = list.unwrap_or_default().volumes;
+/// Returns the copies of the replicated volumes, and then the risks.
+fn volume_lines(list: &VolumeList, risks: &[String]) -> Vec<String> {
+    let volumes = &list.volumes;
     let shown = volumes.iter().take(VOLUMES_SHOWN);
     let mut lines = columns(&shown.map(replicated::row).collect::<Vec<_>>());
     if volumes.len() > VOLUMES_SHOWN {
@@ -245,6 +376,7 @@ fn health_lines(connection: &Connection, summary: &HealthSummary) -> Vec<String>
         total,
         healthy,
         unhealthy,
+        ..
     } = summary;
     if *total == 0 {
         return vec!["none".into()];
@@ -305,7 +437,7 @@ fn disk(machine: &Machine) -> String {
         HumanBytes(free),
         HumanBytes(all)
     );
-    if free < all / DISK_LOW_DIVISOR {
+    if is_disk_low(machine) {
         paint(Tone::Bad, &format!("{line}: the disk is nearly full"))
     } else {
         line
@@ -320,10 +452,10 @@ fn store(machine: &Machine) -> Option<String> {
         HumanBytes(quota)
     );
     let remedy = "full; raise `coracle settings --store-quota`, or delete objects";
-    Some(if machine.store_bytes < quota {
-        line
-    } else {
+    Some(if is_store_full(machine) {
         paint(Tone::Bad, &format!("{line}: {remedy}"))
+    } else {
+        line
     })
 }
 

@@ -5,7 +5,7 @@
 //! their result. The writer follows the pods: the scheduler chooses a node with a current copy, and
 //! that node becomes the writer once no pod on the previous one uses the claim.
 
-mod failover;
+pub(crate) mod failover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

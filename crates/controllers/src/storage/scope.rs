@@ -143,7 +143,7 @@ impl Owner {
     }
 
     /// Returns whether some label may lead this owner's pods to a database's claim.
-    pub(super) fn may_open(&self, claim: &Object) -> bool {
+    pub fn may_open(&self, claim: &Object) -> bool {
         let name = &*claim.key().name;
         if let Some((_, label)) = name.rsplit_once('.') {
             return self.readable_claim_name(label).as_deref() == Some(name);

@@ -63,6 +63,12 @@ impl Record {
         }
     }
 
+    /// A backup takes time, so it is overdue only once a whole interval is missed.
+    fn is_overdue(&self, now: Timestamp) -> bool {
+        self.last_complete
+            .is_none_or(|time| now.saturating_since(time).as_secs() / 2 > self.every_seconds)
+    }
+
     fn lines(&self, member: &str, now: Timestamp) -> Vec<String> {
         let place = format!("in {} on {member}", self.directory);
         let mut lines = vec![match self.last_complete {
@@ -70,8 +76,7 @@ impl Record {
             Some(time) => {
                 let age = relative(&time.rfc3339(), &now.rfc3339());
                 let line = format!("last complete one {age}, {place}");
-                // A backup takes time, so it is overdue only once a whole interval is missed.
-                if now.saturating_since(time).as_secs() / 2 > self.every_seconds {
+                if self.is_overdue(now) {
                     paint(Tone::Bad, &format!("{line}: the next is overdue"))
                 } else {
                     line
@@ -93,22 +98,33 @@ impl Record {
     }
 }
 
+/// What `status` says about the schedules.
+#[derive(Default)]
+pub(crate) struct Summary {
+    pub(crate) lines: Vec<String>,
+    pub(crate) needs_attention: bool,
+}
+
 /// Describes the schedules of the current members, for a caller who may read both.
-pub(crate) async fn status_lines(
+pub(crate) async fn summary(
     connection: &Connection,
     members: Option<&Members>,
     now: &str,
-) -> Vec<String> {
+) -> Summary {
     let (Some(members), Ok(now)) = (members, Timestamp::parse(now)) else {
-        return Vec::new();
+        return Summary::default();
     };
     let path = format!("{CONFIG_MAP}?resourceVersion=0");
     let Ok(Ok(map)) = tokio::time::timeout(READ_TIMEOUT, connection.get(&path)).await else {
-        return Vec::new();
+        return Summary::default();
     };
-    let described = members.items.iter().filter_map(|member| {
-        let record: Record = serde_json::from_str(map["data"][&member.name].as_str()?).ok()?;
-        Some(record.lines(&member.name, now))
-    });
-    described.flatten().collect()
+    let mut summary = Summary::default();
+    for member in &members.items {
+        let text = map["data"][&member.name].as_str().unwrap_or_default();
+        if let Ok(record) = serde_json::from_str::<Record>(text) {
+            summary.lines.extend(record.lines(&member.name, now));
+            summary.needs_attention |= record.problem.is_some() || record.is_overdue(now);
+        }
+    }
+    summary
 }

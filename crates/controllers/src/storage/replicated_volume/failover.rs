@@ -47,8 +47,8 @@ impl Patience {
 }
 
 /// Why deleting a pod would not bring it back on another node.
-#[derive(Debug, thiserror::Error)]
-enum Obstacle {
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum Obstacle {
     #[error("has no controller")]
     NoController,
     #[error("owns the claim, which would be deleted with it")]
@@ -185,15 +185,25 @@ fn is_lost(situation: &Situation<'_>, host: &str) -> bool {
 }
 
 fn obstacle(view: &View, situation: &Situation<'_>, pod: &Object) -> Option<Obstacle> {
+    if let Some(obstacle) = obstacle_to_replacing(view, pod) {
+        return Some(obstacle);
+    }
+    let claim_owner = situation.subject.metadata().controller();
+    if claim_owner.is_some_and(|owner| Some(&owner.uid) == pod.metadata().uid.as_ref()) {
+        return Some(Obstacle::OwnsClaim);
+    }
+    let candidates = situation.placement.candidates(&situation.observed);
+    let nodes: Vec<&str> = candidates.iter().map(|copy| copy.node.as_str()).collect();
+    (!coracle_scheduler::fits_elsewhere(view, pod, &nodes)).then_some(Obstacle::NoRoom)
+}
+
+/// Returns why no controller would create a pod for another node if this one were deleted.
+pub fn obstacle_to_replacing(view: &View, pod: &Object) -> Option<Obstacle> {
     let reference = pod.metadata().controller();
     let owner = reference.and_then(|owner| view.by_uid(&owner.uid));
     let Some(owner) = owner.and_then(|owner| value_of(view, owner)) else {
         return Some(Obstacle::NoController);
     };
-    let claim_owner = situation.subject.metadata().controller();
-    if claim_owner.is_some_and(|owner| Some(&owner.uid) == pod.metadata().uid.as_ref()) {
-        return Some(Obstacle::OwnsClaim);
-    }
     let template = Workload(&owner).spec().template();
     if !template.spec().node_name().is_empty() {
         return Some(Obstacle::NamedNode);
@@ -206,7 +216,5 @@ fn obstacle(view: &View, situation: &Situation<'_>, pod: &Object) -> Option<Obst
     {
         return Some(Obstacle::LastAttempt);
     }
-    let candidates = situation.placement.candidates(&situation.observed);
-    let nodes: Vec<&str> = candidates.iter().map(|copy| copy.node.as_str()).collect();
-    (!coracle_scheduler::fits_elsewhere(view, pod, &nodes)).then_some(Obstacle::NoRoom)
+    None
 }

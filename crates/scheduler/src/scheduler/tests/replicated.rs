@@ -1,8 +1,10 @@
 //! Pods with a claim, which is replicated unless a test says otherwise.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
+use coracle_api::cluster::images::ClusterImage;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_api::storage::{
     DATABASE, FEATURE_FUSE_VOLUMES, FEATURE_REPLICATED_VOLUMES, REPLICATED_DRIVER,
@@ -12,7 +14,7 @@ use coracle_volume::placement::{CopyId, CopyState};
 use serde_json::{Value, json};
 
 use super::{Cluster, pod_key};
-use crate::fits_elsewhere;
+use crate::{Forecast, fits_elsewhere};
 
 fn member(features: &[&str]) -> Value {
     json!({"status": {
@@ -167,4 +169,31 @@ fn a_waiting_pod_is_scheduled_when_its_local_volume_gets_another_node() {
     place(&mut c, "new");
     c.now = c.now.after(Duration::from_secs(2));
     assert_eq!(c.schedule(), ["web -> new"]);
+}
+
+#[test]
+fn a_forecast_fails_once_all_current_copies_of_an_imported_image_are_lost() {
+    let mut c = Cluster::with_volume(&three_copies());
+    let name = "example.com/web:1";
+    let time = c.now.wall;
+    let copy = |checksum: &str| json!({"checksum": checksum, "isUsers": false});
+    let image = json!({"metadata": {"name": &*ClusterImage::key(name).name}, "spec": {
+        "version": {"name": name, "digest": "", "checksum": "new", "size": 1, "created": time},
+        "since": time, "isBuilt": false, "isRemoved": false,
+        "copies": {"a": copy("new"), "b": copy("new"), "c": copy("old")},
+    }});
+    c.put(&ClusterImage::key(name), &image);
+    c.pod(
+        "web",
+        json!({"nodeName": "a", "containers": [{"name": "c", "image": name}]}),
+    );
+    let view = c.store.view();
+    let pod = view.object(&pod_key("web")).unwrap();
+    let mut forecast = Forecast::new(&view).without("a");
+    let misfit = forecast.without("b").replace(pod, &BTreeSet::new());
+    assert_eq!(
+        misfit.unwrap_err().to_string(),
+        "No other node has its image example.com/web:1."
+    );
+    forecast.replace(pod, &BTreeSet::new()).unwrap();
 }

@@ -1,0 +1,152 @@
+//! What the scheduler would do with the replacements of pods, if nodes were lost.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_api::cluster::images::ClusterImage;
+use coracle_api::resources::PODS;
+use coracle_api::workload::taint::{Taint, UNREACHABLE};
+use coracle_api::{Object, ObjectKey};
+use coracle_base::Rng;
+use coracle_runtime::canonical_image_name;
+use coracle_store::View;
+
+use super::{Scheduler, WATCHED};
+use crate::pod_info::PodInfo;
+use crate::preempt::{Preemption, preempt};
+use crate::reasons::summary;
+use crate::volumes::Volumes;
+
+/// Why a pod's replacement would not start.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Misfit {
+    #[error("No other node has its image {0}.")]
+    Image(String),
+    /// Holds the scheduler's message.
+    #[error("It fits nowhere else: {0}")]
+    Unschedulable(String),
+}
+
+/// A scheduler for an imagined cluster. It reads all nodes and pods, so it suits small clusters.
+#[derive(Debug)]
+pub struct Forecast<'a> {
+    view: &'a View,
+    scheduler: Scheduler,
+    lost: BTreeSet<String>,
+}
+
+impl<'a> Forecast<'a> {
+    /// Starts from the cluster as it is.
+    pub fn new(view: &'a View) -> Self {
+        let mut scheduler = Scheduler::new();
+        for resource in WATCHED {
+            for object in view.list(&resource, None) {
+                scheduler.take(object);
+            }
+        }
+        Self {
+            view,
+            scheduler,
+            lost: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the cluster after it has lost this node too, and has evicted its pods.
+    #[must_use]
+    pub fn without(&self, name: &str) -> Self {
+        let mut cluster = self.scheduler.cluster.clone();
+        if let Some(node) = self.scheduler.cluster.node(name) {
+            let mut spec = node.spec.clone();
+            spec.taints.push(Taint::no_schedule(UNREACHABLE));
+            spec.pods_max = 0;
+            cluster.set_node(&node.name, spec);
+            for pod in node.pods.values() {
+                cluster.remove(&pod.key);
+                // A claim's failover removes its pods. Other pods stay terminating, and still count
+                // for affinity. They need a new key, because their replacements take the old one.
+                if pod.claims.is_empty() {
+                    let name = format!("{}/old", pod.key.name);
+                    let old = PodInfo {
+                        key: ObjectKey::new(PODS, &pod.key.namespace, &name),
+                        is_terminating: true,
+                        ..PodInfo::clone(pod)
+                    };
+                    cluster.place(&Arc::new(old), &node.name);
+                }
+            }
+        }
+        let mut lost = self.lost.clone();
+        lost.insert(name.to_owned());
+        Self {
+            view: self.view,
+            scheduler: Scheduler {
+                cluster,
+                ..Scheduler::new()
+            },
+            lost,
+        }
+    }
+
+    /// Places the replacement of an evicted or preempted pod, which takes room from later ones.
+    /// Returns the pods that it preempts. `claims` are those that outlive the old pod.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no remaining node could start it.
+    pub fn replace(
+        &mut self,
+        pod: &Object,
+        claims: &BTreeSet<ObjectKey>,
+    ) -> Result<Vec<ObjectKey>, Misfit> {
+        let old = PodInfo::of(pod, &mut self.scheduler.shared).expect("a stored pod has a UID");
+        let pod = Arc::new(PodInfo {
+            node_name: String::new(),
+            claims: claims.clone(),
+            ..old
+        });
+        if let Some(image) = pod.images.iter().find(|image| self.is_lost(image)) {
+            return Err(Misfit::Image(image.clone()));
+        }
+        let volumes = Volumes::of(self.view, &self.scheduler.cluster, &pod, &|_| false)
+            .map_err(|error| Misfit::Unschedulable(format!("{error}.")))?;
+        let found = self
+            .scheduler
+            .find(self.view, &pod, &volumes, &mut Rng::seeded(0));
+        let cluster = &mut self.scheduler.cluster;
+        let mut refusals = match found {
+            Ok(node) => {
+                cluster.place(&pod, &node);
+                return Ok(Vec::new());
+            }
+            Err(refusals) => refusals,
+        };
+        refusals.retain(|(node, _)| !self.lost.contains(&**node));
+        // A claim fails over only if its pods fit without preemption.
+        if !volumes.are_replicated()
+            && let Preemption::Candidate { node, victims } =
+                preempt(self.view, cluster, &pod, &refusals)
+        {
+            for victim in &victims {
+                cluster.remove(&victim.pod);
+            }
+            cluster.place(&pod, &node);
+            return Ok(victims.into_iter().map(|victim| victim.pod).collect());
+        }
+        let reasons = refusals.iter().flat_map(|(_, refusal)| refusal.reasons());
+        Err(Misfit::Unschedulable(if refusals.is_empty() {
+            "no node is left.".to_owned()
+        } else {
+            summary(refusals.len(), reasons)
+        }))
+    }
+
+    /// Whether no registry serves an image, and only lost nodes have a copy.
+    fn is_lost(&self, image: &str) -> bool {
+        let name = canonical_image_name(image).ok();
+        let entry =
+            name.and_then(|name| ClusterImage::of(self.view.object(&ClusterImage::key(&name))?));
+        entry.is_some_and(|image| {
+            !image.is_removed && image.holders().all(|node| self.lost.contains(node))
+        })
+    }
+}
