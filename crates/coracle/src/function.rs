@@ -54,7 +54,7 @@
 //! }
 //! ```
 
-pub use coracle_runtime_function::{Context, IntoExitCode, Listener, Log};
+pub use coracle_runtime_function::{BoxError, Context, IntoExitCode, Listener, Log};
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/reference/functions.md")]

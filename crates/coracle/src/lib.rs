@@ -152,7 +152,7 @@
 //! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`. Both errors name
 //! the feature.
 
-#![warn(missing_docs)]
+#![warn(missing_docs, unnameable_types)]
 
 #[cfg(all(feature = "docker", not(target_os = "linux")))]
 compile_error!(
@@ -334,7 +334,6 @@ pub mod api {
 /// The version of wasmtime that runs the pods. Pass `wasmtime_crate: coracle::wasmtime` to
 /// `bindgen!`.
 #[cfg(feature = "wasm")]
-#[doc(no_inline)]
 pub use coracle_runtime_wasm::wasmtime;
 
 /// The health of a cluster's members. See [`Cluster::member_health`].

@@ -11,7 +11,7 @@ use coracle_search::controller::Account;
 use coracle_search::objects::Objects;
 use coracle_search::pace::Pace;
 use coracle_search::report::Origin;
-use coracle_search::run::{Invariant, Scenario, StartCluster, Step, StepResult};
+use coracle_search::run::{Invariant, Scenario, StartCluster, Step};
 use coracle_search::search::{self, SearchFailure, SearchSummary};
 use futures_util::FutureExt as _;
 
@@ -141,7 +141,7 @@ impl Search {
     pub fn step(
         mut self,
         name: impl Into<String>,
-        action: impl AsyncFn(&Cluster) -> StepResult + Send + Sync + 'static,
+        action: impl AsyncFn(&Cluster) -> Result<(), Box<dyn std::error::Error>> + Send + Sync + 'static,
     ) -> Self {
         let action = Arc::new(action);
         self.inner.scenario.steps.push(Step {
