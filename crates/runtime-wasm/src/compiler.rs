@@ -85,9 +85,9 @@ use crate::wasi::offers::Calls;
 /// The code size, in bytes, at which an image counts as large. Cranelift needs about a second of
 /// CPU time for this much.
 pub(crate) const LARGE: u64 = 512 << 10;
-/// The code size, in bytes, at which an image starts on quick code. In cargo's default profile,
-/// Cranelift takes seconds even for a small image.
-const QUICK_FROM: u64 = if cfg!(debug_assertions) {
+/// The code size, in bytes, at which an image starts on quick code. An unoptimized Cranelift takes
+/// seconds even for a small image (`build.rs`).
+const QUICK_FROM: u64 = if cfg!(slow_cranelift) {
     16 << 10
 } else {
     LARGE
@@ -621,6 +621,11 @@ impl Compiler {
             let admission = self.admit(step(job.footprint.quick), &entry.delay).await?;
             let quick = async {
                 let program = self.run(admission, timed(Self::quick_program)).await?;
+                // A cache serves tests, which would only be slowed down by the optimization.
+                let has_cache = matches!(*self.store, CodeStore::Cache(_));
+                if cfg!(slow_cranelift) && has_cache && !is_large {
+                    return Ok(program);
+                }
                 let later = Arc::clone(self).optimize_later(
                     Arc::downgrade(&program),
                     Arc::clone(build.namespace),

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use coracle_api::Uid;
@@ -22,6 +22,14 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 /// Longer than anything here takes on any machine, so a test that waits this long has failed.
 const TIMEOUT: Duration = Duration::from_mins(2);
+
+/// Lets the tests compile each guest once. It starts empty, because some tests observe a
+/// compilation.
+static CODE_CACHE: LazyLock<PathBuf> = LazyLock::new(|| {
+    let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("guest-code");
+    let _ = std::fs::remove_dir_all(&directory);
+    directory
+});
 
 #[derive(Debug, Default)]
 pub(crate) struct Host {
@@ -355,7 +363,8 @@ impl World {
         Self::with(WasmOptions::default())
     }
 
-    pub(crate) fn with(options: WasmOptions) -> Self {
+    pub(crate) fn with(mut options: WasmOptions) -> Self {
+        options.code_cache.get_or_insert_with(|| CODE_CACHE.clone());
         let host = Arc::new(Host::default());
         let runtime = WasmRuntime::new(options, Arc::clone(&host) as Arc<dyn RuntimeHost>).unwrap();
         host.runtime.set(Arc::downgrade(&runtime)).unwrap();
