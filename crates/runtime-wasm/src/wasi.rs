@@ -2,6 +2,7 @@
 
 pub(crate) mod allowed_hosts;
 pub(crate) mod builtin;
+pub(crate) mod clock;
 pub(crate) mod connector;
 pub(crate) mod environment;
 pub(crate) mod filesystem;

@@ -63,6 +63,14 @@ async fn each_pod_has_its_own_snapshot_and_a_seed_repeats_it() {
 }
 
 #[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn a_function_may_print_and_use_files_and_so_may_the_requests() {
+    let cluster = in_virtual_time().await;
+    assert_greets(&cluster, "files").await;
+    cluster.shutdown().await.unwrap();
+}
+
+#[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_is_not_written_to_the_data_directory() {
     let directory = tempfile::tempdir().unwrap();
@@ -120,7 +128,8 @@ async fn a_function_that_fails_or_exceeds_a_limit_fails_its_container() {
         ("refuse", "it returned an error: no greeting"),
         ("trap", "unreachable"),
         ("exit", "cannot initialize the service"),
-        ("print", "still holds a resource"),
+        ("panic", "no greeting today"),
+        ("open", "still holds a resource"),
         ("grow", "OOMKilled"),
     ] {
         let mut pod = greeter(name);

@@ -183,3 +183,39 @@ async fn an_initialization_survives_a_mount_that_fails_only_briefly() {
     assert_eq!(quote(&plugin, CALLS).await, Ok(2));
     cluster.shutdown().await.unwrap();
 }
+
+/// A component that returns the milliseconds since its previous call.
+const TIMING: &str = r#"(component
+    (import "wasi:clocks/monotonic-clock@0.2.0" (instance $clock (export "now" (func (result u64)))))
+    (core func $now (canon lower (func $clock "now")))
+    (core module $m
+        (import "" "now" (func $now (result i64)))
+        (global $before (mut i64) (i64.const 0))
+        (func (export "f") (param i32) (result i32)
+            (i32.wrap_i64 (i64.div_s (i64.sub (call $now) (global.get $before)) (i64.const 1000000)))
+            (global.set $before (call $now))))
+    (core instance $i (instantiate $m (with "" (instance (export "now" (func $now))))))
+    (func (export "quote") (param "count" u32) (result u32) (canon lift (core func $i "f"))))"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_monotonic_clock_continues_in_later_instances_and_after_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = async || host().data_dir(directory.path()).start().await.unwrap();
+    let cluster = start().await;
+    after_call(pricing(&cluster, TIMING), 0)
+        .deploy()
+        .await
+        .unwrap();
+    let deployed = Instant::now();
+    cluster.shutdown().await.unwrap();
+
+    let cluster = start().await;
+    let plugin = cluster.find_plugin("acme/pricing").await.unwrap();
+    let at_least = deployed.elapsed().as_millis();
+    let measured = u128::from(quote(&plugin, 0).await.unwrap());
+    assert!(
+        (at_least..at_least + TIMEOUT.as_millis()).contains(&measured),
+        "{measured} ms"
+    );
+    cluster.shutdown().await.unwrap();
+}

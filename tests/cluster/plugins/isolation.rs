@@ -258,7 +258,7 @@ async fn a_new_plugin_gets_no_keys_from_one_whose_removal_was_interrupted() {
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
-async fn an_initialized_rust_plugin_keeps_its_heap_but_cannot_keep_a_stream() {
+async fn an_initialized_rust_plugin_keeps_its_heap_and_its_output_and_reports_its_panics() {
     let cluster = virtual_cluster(1).await;
     let deploy_after = |what: &'static str| {
         let subject = String::from("first");
@@ -272,8 +272,46 @@ async fn an_initialized_rust_plugin_keeps_its_heap_but_cannot_keep_a_stream() {
     assert_eq!(attempt(&plugin, "remember", "second").await, "first");
     assert_eq!(attempt(&plugin, "print", "hello").await, "hello");
 
-    let result = deploy_after("print").await;
-    assert_refused(result, PluginErrorKind::InitializationFailed, "a resource");
+    let plugin = deploy_after("print").await.unwrap();
+    assert_eq!(attempt(&plugin, "print", "hello").await, "hello");
+
+    let panic = "unknown attempt flying";
+    let call = plugin.call(async |p, store| p.call_attempt(store, "flying", "").await);
+    let error = call.await.unwrap_err().to_string();
+    assert!(error.contains(panic), "{error}");
+    let result = deploy_after("flying").await;
+    assert_refused(result, PluginErrorKind::InitializationFailed, panic);
+    cluster.shutdown().await.unwrap();
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn a_plugin_that_was_initialized_with_files_does_not_start_with_other_mounts() {
+    let cluster = virtual_cluster(1).await;
+    let builder = tenant(&cluster, "acme/tenant").initialize("", async |p, store| {
+        p.call_attempt(store, "write", "1").await.map(drop)
+    });
+    let plugin = builder.disk(1 << 20).deploy().await.unwrap();
+    assert_eq!(attempt(&plugin, "write", "2").await, "2");
+
+    let pod = labeled(&cluster, "/api/v1", "pods").await.remove(0);
+    let container = json!({
+        "name": pod["spec"]["containers"][0]["name"],
+        "volumeMounts": [{"name": "more", "mountPath": "/more"}],
+    });
+    let spec = json!({"containers": [container], "volumes": [{"name": "more", "emptyDir": {}}]});
+    let change = json!({
+        "apiVersion": "apps/v1", "kind": "Deployment",
+        "metadata": {"name": "tenant", "namespace": "acme"},
+        "spec": {"template": {"spec": spec}},
+    });
+    cluster.apply(&change).await.unwrap();
+    let trapped = async || {
+        let mut pods = labeled(&cluster, "/api/v1", "pods").await.into_iter();
+        pods.find(|pod| pod["status"].to_string().contains("wasm trap"))
+    };
+    eventually("the new pod traps", TIMEOUT, trapped).await;
     cluster.shutdown().await.unwrap();
 }
 

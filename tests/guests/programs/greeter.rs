@@ -30,7 +30,14 @@ impl Guest for Greeter {
             "refuse" => return Err("no greeting".into()),
             "trap" => std::arch::wasm32::unreachable(),
             "exit" => std::process::exit(0),
-            "print" => println!("preparing"),
+            "panic" => panic!("no greeting today"),
+            "open" => std::mem::forget(std::fs::File::create("/tmp/open").unwrap()),
+            "files" => {
+                println!("preparing");
+                std::thread::sleep(Duration::from_millis(1));
+                std::fs::write("/tmp/note", "prepared").unwrap();
+                eprintln!("{}", std::fs::read_to_string("/tmp/note").unwrap());
+            }
             "grow" => drop(std::hint::black_box(vec![0_u8; 128 << 20])),
             "sleep" => std::thread::sleep(Duration::from_secs(3_600)),
             _ => {}
@@ -47,6 +54,10 @@ impl Guest for Greeter {
 impl wasip2::exports::http::incoming_handler::Guest for Greeter {
     fn handle(_request: IncomingRequest, out: ResponseOutparam) {
         let greeting = GREETING.get().map_or("unprepared", String::as_str);
+        if greeting.starts_with("hello files") {
+            assert_eq!(std::fs::read_to_string("/tmp/note").unwrap(), "prepared");
+            println!("greeting");
+        }
         let earlier = REQUESTS.fetch_add(1, Ordering::Relaxed);
         let text = format!("{greeting} after {earlier} requests");
         let response = OutgoingResponse::new(Fields::new());

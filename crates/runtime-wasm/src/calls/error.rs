@@ -22,7 +22,7 @@ pub enum CallErrorKind {
     /// error, or the guest returned a malformed value to the closure.
     Invalid,
     /// The guest trapped or exited, or a host function failed or panicked. The message includes the
-    /// guest's backtrace. Files and lines are only in the container's log.
+    /// guest's panic message and backtrace. Files and lines are only in the container's log.
     Trap,
     /// The call exceeded its pod's time limit or its caller's timeout, and was terminated.
     Timeout,

@@ -116,6 +116,7 @@ pub(super) async fn enter(start: Start, work: Work<'_>) -> wasmtime::Result<Done
             output: called?,
         });
     };
+    let called = called.map_err(|error| store.data().explain_panic(error));
     let output = finish_run(&mut store, called).await?;
     store.data_mut().set_call(None);
     live.held_bytes = store.data().memory.instance.held();

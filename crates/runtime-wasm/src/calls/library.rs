@@ -34,7 +34,7 @@ use crate::cpu::meter::Meter;
 use crate::cpu::slices::Metering;
 use crate::memory::permits::{InstanceShortage, Instances};
 use crate::memory::{MemoryExceeded, NoMemoryForCall};
-use crate::observe::backtrace;
+use crate::observe::backtrace::{self, PanicMessage};
 use crate::observe::dwarf::Symbols;
 use crate::shared::Shared;
 use crate::wasi::missing;
@@ -258,6 +258,7 @@ impl Library {
         let kind = memory.map_or_else(|| kind_of(&error), |_| CallErrorKind::OutOfMemory);
         // The caller does not wait for a lookup, so only the log gets files and lines.
         let message = describe(&error, &Symbols::default());
+        let message = exit::bounded(&PanicMessage::insert(&error, message));
         if !matches!(kind, CallErrorKind::Invalid | CallErrorKind::ResultTooLarge) {
             container.report_trap(&error);
         }

@@ -4,6 +4,9 @@
 //! a pod like the original. Its state is copied at the end of a call, and Wizer works on that copy
 //! later, because its scan does not yield and would count toward the call's time.
 
+mod appendix;
+mod handles;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
@@ -18,10 +21,11 @@ use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Instance, Val, WasmList};
 use wasmtime::error::Context as _;
 use wasmtime::{Store, bail, ensure};
-use wasmtime_wasi::WasiView as _;
 use wasmtime_wizer::{ComponentInstanceState, Wizer};
 
+use self::handles::Handles;
 use crate::calls::job::{CallStore, Job};
+use crate::compiler::binary::has_python;
 use crate::container::guest::Guest;
 
 /// The interface in which Wizer exports the accessors.
@@ -31,11 +35,16 @@ const COPIES: u64 = 4;
 /// The bytes that Wizer needs to list, sort and merge one run of nonzero bytes.
 const BYTES_PER_RUN: u64 = 64;
 
+/// componentize-py seeds `random` in an instance's first call, which is the initialization.
+const PYTHON_WARNING: &str = "after an initialization, Python's `random` returns the same numbers \
+    in every instance; call `random.seed()` at the start of each exported function that uses it";
+
 /// A component that is being initialized.
 pub struct Instrumented {
     original: Bytes,
     /// The component with its accessors.
     pub component: Bytes,
+    has_python: bool,
     loan: Loan,
 }
 
@@ -51,6 +60,7 @@ pub struct InitializedState {
     memories: BTreeMap<String, Vec<u8>>,
     /// The bits of each value.
     globals: BTreeMap<String, u64>,
+    handles: Handles,
     /// Whether Wizer has asked for a result that is missing. Its trait cannot return an error.
     is_incomplete: bool,
 }
@@ -77,10 +87,12 @@ impl Instrumented {
 
     /// Adds the accessors to a component in binary format. This blocks.
     pub(crate) fn new(original: Bytes, loan: Loan) -> wasmtime::Result<Self> {
-        let (_, component) = wizer()
+        let (_, mut component) = wizer()
             .instrument_component(&original)
             .context("it cannot be initialized in advance")?;
+        handles::add_accessors(&mut component)?;
         Ok(Self {
+            has_python: has_python(&original),
             original,
             component: component.into(),
             loan,
@@ -109,14 +121,17 @@ impl Instrumented {
         store: &mut Store<Guest>,
         instance: Instance,
     ) -> wasmtime::Result<InitializedState> {
-        // The guest's handles would refer to nothing in a later instance, or to something else.
-        ensure!(
-            store.data_mut().ctx().table.is_empty(),
-            "the component still holds a resource of the host, which later instances cannot \
-             inherit; a standard library keeps one after it has printed or opened a file"
-        );
+        if self.has_python {
+            let platform = &store.data().network.platform;
+            platform.log.line(&format!("coracle: {PYTHON_WARNING}"));
+            // A plugin's temporary pod takes its log with it.
+            tracing::warn!(container = %platform.container, "{PYTHON_WARNING}");
+        }
+        let handles = Handles::take(store, instance).await?;
         let state = self.read_state(store, instance).await;
-        state.context("while saving the memory, which must be able to grow by one page")
+        let state =
+            state.context("while saving the memory, which must be able to grow by one page")?;
+        Ok(InitializedState { handles, ..state })
     }
 
     async fn read_state(
@@ -170,6 +185,7 @@ impl Instrumented {
             .now_or_never();
         let mut rewritten = rewritten.expect("reading the copy never waits")?;
         ensure!(!state.is_incomplete, "the component lacks an accessor");
+        state.handles.add_start_function(&mut rewritten)?;
         // The memory has whatever the guest has read.
         coracle_images::mark_as_secret(&mut rewritten);
         Ok(rewritten.into())

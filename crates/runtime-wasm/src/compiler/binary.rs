@@ -34,6 +34,18 @@ pub(super) fn has_line_numbers(binary: &[u8]) -> bool {
     })
 }
 
+/// Returns whether a binary contains Python's interpreter as a shared library.
+pub(crate) fn has_python(binary: &[u8]) -> bool {
+    let mut payloads = Parser::new(0).parse_all(binary).map_while(Result::ok);
+    payloads.any(|payload| match payload {
+        Payload::ExportSection(exports) => exports
+            .into_iter()
+            .map_while(Result::ok)
+            .any(|export| export.name == "Py_Initialize"),
+        _ => false,
+    })
+}
+
 /// Returns whether a binary declares something that needs a garbage-collected heap: a type of the GC
 /// proposal, an exception, or a table or global for such references.
 ///

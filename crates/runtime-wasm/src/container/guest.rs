@@ -25,6 +25,7 @@ use crate::cpu::account::Account;
 use crate::cpu::meter::Meter;
 use crate::memory::limiter::Limiter;
 use crate::observe::Observer;
+use crate::observe::backtrace::PanicMessage;
 #[cfg(feature = "diagnostics")]
 use crate::observe::profile::Interrupted;
 use crate::wasi::environment::WasiEnvironment;
@@ -33,6 +34,7 @@ use crate::wasi::filesystem::positions::SharedPosition;
 use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::sockets::{GuestNetwork, Sockets};
+use crate::wasi::stdio::StandardStreams;
 
 /// The data of each store: the `T` of wasmtime's `Store<T>` and `Linker<T>`. Host functions reach
 /// their state through a getter.
@@ -122,6 +124,7 @@ pub(crate) struct CallScope {
 pub struct PodGuest {
     /// The WASI 0.1 context, which wraps the WASI 0.2 context.
     pub(crate) wasi: WasiP1Ctx,
+    pub(crate) streams: StandardStreams,
     http: WasiHttpCtx,
     pub(crate) wasi_env: Arc<WasiEnvironment>,
     pub(crate) network: GuestNetwork,
@@ -150,6 +153,11 @@ pub struct PodGuest {
 impl PodGuest {
     pub(crate) fn observer(&self) -> &Observer {
         &self.account.observer
+    }
+
+    /// Adds the message of the guest's panic to its error.
+    pub(crate) fn explain_panic(&self, error: wasmtime::Error) -> wasmtime::Error {
+        PanicMessage::attach(error, &self.streams.take_stderr())
     }
 
     /// Delays a shuffled guest after a sync, so that a fault can hit when its data is durable but
@@ -212,6 +220,8 @@ impl Guest {
         let meter = call.as_ref().map(|call| Arc::clone(&call.meter));
         self.memory.instance.report_to(meter);
         self.call = call;
+        // No caller may see what the instance has printed for another.
+        self.streams.take_stderr();
     }
 
     pub(crate) fn is_stub(&self) -> bool {

@@ -21,6 +21,7 @@ use crate::calls::snapshot::{InitializedState, Instrumented};
 use crate::compiler::derived::Derived;
 use crate::compiler::program::{Code, Program};
 use crate::cpu::slices::{Metering, Sliced};
+use crate::observe::backtrace::PanicMessage;
 use crate::observe::dwarf::Symbols;
 use crate::shared::Shared;
 use crate::wasi::panics;
@@ -137,6 +138,7 @@ impl Initializer {
             .stderr()
             .line(&format!("{failure}: {explanation}"));
         let message = format!("{failure}: {}", error.root_cause());
+        let message = PanicMessage::insert(error, message);
         exit::over_a_limit(error).unwrap_or_else(|| exit::failed(&message))
     }
 }
@@ -170,7 +172,7 @@ async fn call_and_save(
 ) -> wasmtime::Result<InitializedState> {
     let state = match call(&mut store, &code, &function).await {
         Ok(instance) => instrumented.save(&mut store, instance).await,
-        Err(error) => Err(error),
+        Err(error) => Err(store.data().explain_panic(error)),
     };
     finish_run(&mut store, state).await
 }

@@ -185,10 +185,8 @@ impl HostWallClock for VirtualClock {
 
     fn now(&self) -> Duration {
         let skew_millis = self.pod.as_ref().map_or(0, |pod| pod.clock_skew_millis());
-        let nanos = u64::try_from(self.wall.as_nanos()).unwrap_or_default();
         // WASI 0.1 can express no time before 1970, and none beyond 64 bits of nanoseconds.
-        let nanos = nanos
-            .saturating_add(HostMonotonicClock::now(self))
+        let nanos = HostMonotonicClock::now(self)
             .saturating_add_signed(skew_millis.saturating_mul(1_000_000));
         Duration::from_nanos(nanos)
     }
@@ -205,8 +203,11 @@ impl HostMonotonicClock for VirtualClock {
         1_000_000
     }
 
+    /// Counts from 1970, for the same reason as `wasi/clock.rs`.
     fn now(&self) -> u64 {
-        u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        let first_reading = u64::try_from(self.wall.as_nanos()).unwrap_or_default();
+        let elapsed = u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        first_reading.saturating_add(elapsed)
     }
 }
 

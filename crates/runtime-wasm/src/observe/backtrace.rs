@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use wasmtime::{FrameInfo, WasmBacktrace};
+use wasmtime::{FrameInfo, Trap, WasmBacktrace};
 
 use crate::observe::dwarf::{Symbol, Symbols};
 
@@ -34,10 +34,38 @@ struct Function<'a> {
     symbol: Option<&'a Symbol>,
 }
 
-/// Returns the messages of an error and its causes, outermost first.
+/// What a guest wrote to standard error before it aborted.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct PanicMessage(String);
+
+impl PanicMessage {
+    pub(crate) fn attach(error: wasmtime::Error, stderr: &[u8]) -> wasmtime::Error {
+        let text = String::from_utf8_lossy(stderr.trim_ascii());
+        if text.is_empty() || error.downcast_ref() != Some(&Trap::UnreachableCodeReached) {
+            return error;
+        }
+        error.context(Self(format!("its standard error ends with: {text}")))
+    }
+
+    /// Inserts an error's panic message, if it has one, after the first line of its description.
+    pub(crate) fn insert(error: &wasmtime::Error, mut description: String) -> String {
+        if let Some(message) = error.downcast_ref::<Self>() {
+            let end_of_line = description.find('\n').unwrap_or(description.len());
+            description.insert_str(end_of_line, &format!("\n{message}"));
+        }
+        description
+    }
+}
+
+/// Returns the messages of an error and its causes, outermost first. A [`PanicMessage`] is left
+/// out, because the log has it already.
 pub(crate) fn messages(error: &wasmtime::Error, symbols: &Symbols) -> Vec<String> {
-    // The items of the chain cannot be downcast, so their text is the only way to find these two.
+    // The items of the chain cannot be downcast, so their text is the only way to find these.
     let mut messages: Vec<String> = error.chain().map(ToString::to_string).collect();
+    if let Some(PanicMessage(text)) = error.downcast_ref() {
+        messages.retain(|message| message != text);
+    }
     #[cfg(feature = "diagnostics")]
     if let Some(core_dump) = error.downcast_ref::<wasmtime::WasmCoreDump>() {
         let text = core_dump.to_string();

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use coracle_runtime::{ContainerId, LogStream, RuntimeHost};
 use parking_lot::Mutex;
 use tokio::io::AsyncWrite;
+use wasmtime_wasi::WasiCtxBuilder;
 use wasmtime_wasi::cli::{IsTerminal, StdoutStream};
-use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
+use wasmtime_wasi::p2::{DynOutputStream, OutputStream, Pollable, StreamResult};
 
 use crate::cpu::slices;
 use crate::network::flow::{Flow, to_crlf};
@@ -22,6 +23,9 @@ const WRITE_MAX: usize = 4 << 10;
 
 /// The maximum number of client streams attached to a container. A further one evicts the oldest.
 const ATTACHED_MAX: usize = 16;
+
+/// How many bytes at the end of its output an instance keeps, for the message of a panic.
+const TAIL_BYTES_MAX: usize = 2 << 10;
 
 /// The clients that are attached to a container. A guest waits for the slowest of them, as it does
 /// for a terminal.
@@ -81,11 +85,52 @@ impl Outputs {
     }
 }
 
+/// The last bytes that one instance has written to an output. Each of its streams has a reference.
+type Tail = Arc<Mutex<Vec<u8>>>;
+
+/// One instance's use of its container's outputs.
+#[derive(Debug, Default)]
+pub(crate) struct StandardStreams {
+    stdout: Tail,
+    stderr: Tail,
+}
+
+impl StandardStreams {
+    /// Sends the instance's output to the container whose standard error is `log`.
+    pub(crate) fn configure(&self, builder: &mut WasiCtxBuilder, log: &Log) {
+        let with_tail = |log: Log, tail: &Tail| Log {
+            tail: Some(Arc::clone(tail)),
+            ..log
+        };
+        builder.stdout(with_tail(log.stdout(), &self.stdout));
+        builder.stderr(with_tail(log.clone(), &self.stderr));
+    }
+
+    /// Returns the end of what the instance has written to standard error since the last time.
+    pub(crate) fn take_stderr(&self) -> Vec<u8> {
+        std::mem::take(&mut self.stderr.lock())
+    }
+
+    /// Closes a stream, and returns which output it was, if any. wasmtime hides the stream's type,
+    /// so only the reference that it releases can tell.
+    pub(crate) fn close(&self, stream: DynOutputStream) -> Option<LogStream> {
+        let stdout_before = Arc::strong_count(&self.stdout);
+        let stderr_before = Arc::strong_count(&self.stderr);
+        drop(stream);
+        if Arc::strong_count(&self.stdout) < stdout_before {
+            return Some(LogStream::Stdout);
+        }
+        (Arc::strong_count(&self.stderr) < stderr_before).then_some(LogStream::Stderr)
+    }
+}
+
 /// One of a container's outputs.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     destination: Arc<Destination>,
     stream: LogStream,
+    /// `None` if the runtime itself writes.
+    tail: Option<Tail>,
 }
 
 /// Where a container's output goes. Its logs share this, because every instance needs two of them.
@@ -116,6 +161,7 @@ impl Log {
         Self {
             destination,
             stream,
+            tail: None,
         }
     }
 
@@ -124,6 +170,7 @@ impl Log {
         Self {
             destination: Arc::clone(&self.destination),
             stream: LogStream::Stdout,
+            tail: None,
         }
     }
 
@@ -133,6 +180,12 @@ impl Log {
     }
 
     pub(crate) fn put(&self, bytes: &[u8]) {
+        if let Some(tail) = &self.tail {
+            let mut tail = tail.lock();
+            tail.extend_from_slice(&bytes[bytes.len().saturating_sub(TAIL_BYTES_MAX)..]);
+            let excess = tail.len().saturating_sub(TAIL_BYTES_MAX);
+            tail.drain(..excess);
+        }
         if self.destination.outputs.terminal {
             self.put_raw(&to_crlf(bytes));
         } else {

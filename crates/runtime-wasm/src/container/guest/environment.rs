@@ -20,12 +20,13 @@ use crate::memory::limiter::Limiter;
 use crate::network::flow::{GuestIn, GuestOut};
 use crate::open_files::OpenFiles;
 use crate::shared::Shared;
+use crate::wasi::clock::MonotonicClock;
 use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::wasi::random;
 use crate::wasi::sockets::GuestNetwork;
 use crate::wasi::sockets::wasi1::Descriptors;
-use crate::wasi::stdio::Outputs;
+use crate::wasi::stdio::{Outputs, StandardStreams};
 
 /// The maximum number of handles per instance: open files, sockets, their streams and waiting
 /// tasks. They take a few megabytes of host memory at most, which is not charged to the guest.
@@ -64,6 +65,7 @@ impl Environment {
     fn context(
         &self,
         code: &Code,
+        streams: &StandardStreams,
         files: &OpenFiles,
         lock_holder: Option<&Arc<LockHolder>>,
         account: &Account,
@@ -72,8 +74,7 @@ impl Environment {
         let mut builder: WasiCtxBuilder = WasiCtx::builder();
         match &self.stdio {
             Stdio::Log | Stdio::Open(_) => {
-                let log = &self.platform.log;
-                builder.stdout(log.stdout()).stderr(log.clone());
+                streams.configure(&mut builder, &self.platform.log);
                 if let Stdio::Open(stdin) = &self.stdio {
                     builder.stdin(stdin.clone());
                 }
@@ -98,6 +99,8 @@ impl Environment {
             .allow_ip_name_lookup(false);
         if let Some(inline) = &shared.inline {
             inline.configure(&mut builder, account.virtual_pod.clone());
+        } else {
+            builder.monotonic_clock(MonotonicClock::start());
         }
         let (mut wasi, module_files) = if code.is_module() {
             self.wasi_env.configure(builder, files, lock_holder)?
@@ -134,8 +137,10 @@ impl Environment {
             let log = self.platform.log.clone();
             Arc::new(LockHolder::new(move |line| log.line(line)))
         });
+        let streams = StandardStreams::default();
         let (wasi, module_files) = self.context(
             code,
+            &streams,
             &network.pod.files,
             lock_holder.as_ref(),
             account,
@@ -149,6 +154,7 @@ impl Environment {
         let guest = PodGuest {
             states: states.transpose()?,
             wasi,
+            streams,
             http: WasiHttpCtx::new(),
             wasi_env: Arc::clone(&self.wasi_env),
             network,
