@@ -4,6 +4,7 @@
 use std::io;
 use std::time::Duration;
 
+use coracle_runtime::ResetFlag;
 use futures_util::FutureExt as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -20,7 +21,7 @@ const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 ///
-/// Returns the first error in either direction, which stops both.
+/// Returns the first error in either direction, which stops both and resets a guest's socket.
 pub async fn copy_bidirectional(
     one: impl AsyncRead + AsyncWrite,
     other: impl AsyncRead + AsyncWrite,
@@ -29,7 +30,11 @@ pub async fn copy_bidirectional(
     let (mut from_other, mut to_other) = split(other);
     let there = copy_one_direction(&mut from_one, &mut to_other);
     let back = copy_one_direction(&mut from_other, &mut to_one);
-    tokio::try_join!(there, back).map(drop)
+    let copied = tokio::try_join!(there, back).map(drop);
+    if copied.is_err() {
+        ResetFlag::abort((from_one, to_one, from_other, to_other));
+    }
+    copied
 }
 
 /// Copies between two upgraded connections. Once one side closes, the other has a limited time to

@@ -27,6 +27,7 @@ pub(crate) use coracle_sandbox::addresses::Side;
 use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::PollSemaphore;
 
 use crate::open_files::OpenFiles;
 use crate::wasi::sockets::{AcceptQueue, Mailbox};
@@ -101,6 +102,11 @@ impl PodNetwork {
     /// Returns a permit for one more socket, or `None` if the pod is at its limit.
     pub(crate) fn socket(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.sockets).try_acquire_owned().ok()
+    }
+
+    /// Returns a way to wait for such permits.
+    pub(crate) fn socket_queue(&self) -> PollSemaphore {
+        PollSemaphore::new(Arc::clone(&self.sockets))
     }
 }
 

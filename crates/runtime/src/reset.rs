@@ -1,14 +1,20 @@
-//! Lets the accepting end of an in-memory connection tell a reset from a close.
+//! Lets an end of an in-memory connection tell a reset from a close.
 
+use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use futures_io::{AsyncRead, AsyncWrite};
 
 use crate::ByteStream;
+
+thread_local! {
+    /// Whether this thread is in [`ResetFlag::abort`].
+    static IS_ABORTING: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Says whether a connection was reset. Clones share the flag.
 ///
@@ -27,13 +33,50 @@ impl ResetFlag {
         Box::pin(Resettable {
             stream: server,
             flag: self,
+            peer: None,
         })
+    }
+
+    /// Wraps both ends of a connection. As with TCP, an end that was not closed for writing resets
+    /// the other if it is dropped with unread bytes, or [aborted](Self::abort).
+    pub fn link(one: ByteStream, other: ByteStream) -> [ByteStream; 2] {
+        let end = |stream, flag: &Self, peer: &Self| -> ByteStream {
+            Box::pin(Resettable {
+                stream,
+                flag: flag.clone(),
+                peer: Some(peer.clone()),
+            })
+        };
+        let first = Self::default();
+        let second = Self::default();
+        [end(one, &first, &second), end(other, &second, &first)]
+    }
+
+    /// Drops a value, and resets the [linked](Self::link) connections inside it. Streams have no
+    /// method for this, so it could not pass through their adapters in any other way.
+    pub fn abort<T>(streams: T) {
+        let was_aborting = IS_ABORTING.replace(true);
+        drop(streams);
+        IS_ABORTING.set(was_aborting);
     }
 }
 
 struct Resettable {
     stream: ByteStream,
     flag: ResetFlag,
+    /// The flag of the other end, until this one is closed for writing.
+    peer: Option<ResetFlag>,
+}
+
+impl Drop for Resettable {
+    fn drop(&mut self) {
+        let Some(peer) = &self.peer else { return };
+        let mut cx = Context::from_waker(Waker::noop());
+        let unread = self.stream.as_mut().poll_read(&mut cx, &mut [0]);
+        if IS_ABORTING.get() || matches!(unread, Poll::Ready(Ok(1))) {
+            peer.set();
+        }
+    }
 }
 
 impl AsyncRead for Resettable {
@@ -65,6 +108,7 @@ impl AsyncWrite for Resettable {
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.peer = None;
         self.stream.as_mut().poll_close(cx)
     }
 }

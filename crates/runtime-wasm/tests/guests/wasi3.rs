@@ -574,3 +574,25 @@ fn a_client_that_leaves_a_stream_ends_no_task_of_another_request() {
         (200, "request 1 of this instance\n".to_owned())
     );
 }
+
+#[needs_wasm_targets]
+#[test]
+fn an_outgoing_request_beyond_the_limit_is_an_error() {
+    let world = world();
+    let id = serving(&world, Limits::default());
+    let _client = begin(&world, &format!("/flood?gate:{}", crate::support::GATE));
+    world.wait_for_log(&id, "stderr", "\n");
+    let log = world.log(&id, "stderr");
+    assert!(log.contains("ConnectionLimitReached"), "{log}");
+}
+
+#[needs_wasm_targets]
+#[test]
+fn the_tasks_of_a_guest_count_as_its_memory() {
+    let limits = Limits {
+        memory: Some(16 << 20),
+        ..Limits::default()
+    };
+    let (exit, _) = run(&world(), "bomb", &["bomb"], limits);
+    assert_eq!(exit.reason.as_deref(), Some("OOMKilled"), "{exit:?}");
+}

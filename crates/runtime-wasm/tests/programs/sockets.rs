@@ -20,6 +20,7 @@ fn main() {
         [_, "serve", address] => serve(address),
         [_, "give-up", address] => give_up(address),
         [_, "hold", address] => hold(address),
+        [_, "greet", address] => greet(address),
         [_, "pour", address, count] => pour(address, count.parse().unwrap()),
         [_, "ask", to, question] => ask(to, question),
         [_, "insist", to, question] => insist(to, question),
@@ -87,6 +88,23 @@ fn hold(address: &str) -> std::io::Result<()> {
     let mut kept = Vec::new();
     loop {
         kept.push(listener.accept()?);
+    }
+}
+
+/// Echoes one byte of every connection, and keeps it. At the limit, it waits for the oldest to end.
+fn greet(address: &str) -> std::io::Result<()> {
+    let listener = TcpListener::bind(address)?;
+    say!("listening at {}", listener.local_addr()?);
+    let mut kept: Vec<TcpStream> = Vec::new();
+    loop {
+        let Ok((mut stream, _)) = listener.accept() else {
+            kept.remove(0).read_to_end(&mut Vec::new())?;
+            continue;
+        };
+        let mut byte = [0];
+        stream.read_exact(&mut byte)?;
+        stream.write_all(&byte)?;
+        kept.push(stream);
     }
 }
 

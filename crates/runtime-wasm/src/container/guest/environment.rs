@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use coracle_runtime::ContainerId;
 use coracle_sandbox::replicated::LockHolder;
-use wasmtime::{Store, UpdateDeadline};
+use wasmtime::{Store, StoreContextMut, UpdateDeadline};
 use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiView};
 use wasmtime_wasi_http::WasiHttpCtx;
@@ -15,8 +15,8 @@ use crate::compiler::program::Code;
 use crate::container::platform::Platform;
 use crate::cpu::account::Account;
 use crate::cpu::slices;
-use crate::memory::InstanceMemory;
 use crate::memory::limiter::Limiter;
+use crate::memory::{Held, InstanceMemory};
 use crate::network::flow::{GuestIn, GuestOut};
 use crate::open_files::OpenFiles;
 use crate::shared::Shared;
@@ -28,9 +28,18 @@ use crate::wasi::sockets::GuestNetwork;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::stdio::{Outputs, StandardStreams};
 
-/// The maximum number of handles per instance: open files, sockets, their streams and waiting
-/// tasks. They take a few megabytes of host memory at most, which is not charged to the guest.
-const HANDLES_MAX: usize = 4_096;
+/// The maximum number of the host's resources per instance, such as files, sockets and streams.
+///
+/// Exceeding it is a trap, so a pod must reach its limit of 1,024 sockets first. In WASI 0.2, a
+/// connection with its streams, their pollables and a timeout takes eight.
+const RESOURCES_MAX: usize = 12_288;
+/// The same for the guest's handles, and for wasmtime's records of tasks, streams and futures. In
+/// WASI 0.3, a connection takes twelve records, and an outgoing request about twice as many.
+const HANDLES_MAX: usize = 32_768;
+/// Each full batch of this many resources and records counts as the container's memory.
+const HANDLES_PER_BATCH: usize = 4_096;
+/// An estimate of the host's memory for such a batch.
+const BATCH_BYTES: usize = 2 << 20;
 
 /// The initial environment of every instance of a container.
 #[derive(Clone, Debug)]
@@ -108,7 +117,7 @@ impl Environment {
             builder.max_random_size(random::CHUNK_BYTES);
             (builder.build_p1(), ModuleFiles::default())
         };
-        wasi.ctx().table.set_max_capacity(HANDLES_MAX);
+        wasi.ctx().table.set_max_capacity(RESOURCES_MAX);
         Ok((wasi, module_files))
     }
 
@@ -194,9 +203,11 @@ impl Environment {
         refuel(&mut store, None)?;
         // At every epoch tick, charge the fuel used so far and yield if the time slice is over.
         store.set_epoch_deadline(1);
-        store.epoch_deadline_callback(move |context| {
+        let mut batches = Vec::new();
+        store.epoch_deadline_callback(move |mut context| {
             #[cfg(feature = "diagnostics")]
             super::sample_stack(&context);
+            charge_handles(&mut context, &mut batches)?;
             charge_fuel(context)?;
             Ok(if slices::is_over() {
                 UpdateDeadline::Yield(1)
@@ -206,4 +217,20 @@ impl Environment {
         });
         Ok(store)
     }
+}
+
+/// Adjusts the charge for an instance's handles. wasmtime does not report when its tables grow.
+fn charge_handles(
+    context: &mut StoreContextMut<'_, Guest>,
+    batches: &mut Vec<Held>,
+) -> wasmtime::Result<()> {
+    let records = context.concurrent_resource_table();
+    let records = records.map_or(0, |table| table.iter_mut().count());
+    let guest = context.data_mut();
+    let full_batches = (records + guest.ctx().table.iter_mut().count()) / HANDLES_PER_BATCH;
+    batches.truncate(full_batches);
+    while batches.len() < full_batches {
+        batches.push(guest.account.memory.hold(BATCH_BYTES)?);
+    }
+    Ok(())
 }

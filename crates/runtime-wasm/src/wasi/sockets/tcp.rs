@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use coracle_runtime::{ByteStream, Destination, OpenError, ResetFlag};
 use parking_lot::Mutex;
-use tokio::io::DuplexStream;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinHandle;
@@ -40,10 +39,8 @@ pub(crate) struct AcceptQueue {
 }
 
 /// A connection that is waiting to be accepted.
-#[derive(Debug)]
 struct PendingConnection {
-    stream: DuplexStream,
-    reset: Option<ResetFlag>,
+    stream: ByteStream,
     at: SocketAddr,
     from: SocketAddr,
     held: Held,
@@ -79,15 +76,21 @@ impl AcceptQueue {
             // Charge memory only after getting a place, so that waiting clients cost the container
             // nothing.
             let held = memory.hold(ACCEPTED_BYTES).ok()?;
-            let (theirs, stream) = tokio::io::duplex(BUFFER);
+            let (client, server) = tokio::io::duplex(BUFFER);
+            let client: ByteStream = Box::pin(client.compat());
+            let server: ByteStream = Box::pin(server.compat());
+            let [client, stream] = match reset {
+                // A network with faults decides about resets itself.
+                Some(reset) => [client, reset.apply_to(server)],
+                None => ResetFlag::link(client, server),
+            };
             place.send(PendingConnection {
                 stream,
-                reset,
                 at,
                 from,
                 held,
             });
-            Some(Box::pin(theirs.compat()) as ByteStream)
+            Some(client)
         }
     }
 }
@@ -96,7 +99,6 @@ impl AcceptQueue {
 type Backlog = Arc<Mutex<mpsc::Receiver<PendingConnection>>>;
 
 /// The accept queue of a listening socket.
-#[derive(Debug)]
 pub(crate) struct Accepting {
     net: GuestNetwork,
     family: Family,
@@ -105,6 +107,9 @@ pub(crate) struct Accepting {
     ahead: Option<PendingConnection>,
     /// Whether the container is unready until the guest waits for a connection here.
     decides_readiness: bool,
+    /// In WASI 0.3, the stream of connections goes on after the guest has dropped the socket.
+    _bound: Arc<Bound>,
+    _permit: SocketPermit,
 }
 
 impl Accepting {
@@ -117,7 +122,7 @@ impl Accepting {
             let next = self.queue.lock().poll_recv(cx);
             match ready!(next) {
                 Some(arrived) => self.ahead = Some(arrived),
-                // The socket is gone, so no caller will poll again.
+                // The queue stays open for as long as the port is bound.
                 None => return Poll::Pending,
             }
         }
@@ -133,9 +138,13 @@ impl Accepting {
         let Some(permit) = self.net.pod.socket() else {
             return Poll::Ready(Err(SocketFailure::TooMany));
         };
+        self.poll_accept_with(permit).map(Ok)
+    }
+
+    /// Accepts the connection that has arrived.
+    pub(crate) fn poll_accept_with(&mut self, permit: OwnedSemaphorePermit) -> Poll<TcpSocket> {
         let Some(PendingConnection {
             stream,
-            reset,
             at,
             from,
             held,
@@ -143,10 +152,7 @@ impl Accepting {
         else {
             return Poll::Pending;
         };
-        let stream: Box<dyn Stream> = match reset {
-            Some(reset) => Box::new(TokioStream(reset.apply_to(Box::pin(stream.compat())))),
-            None => Box::new(stream),
-        };
+        let stream: Box<dyn Stream> = Box::new(TokioStream(stream));
         let (reader, writer) = split(stream, held, &self.net.io);
         let connected = Connected {
             at,
@@ -155,17 +161,12 @@ impl Accepting {
             writer: Some(writer),
             _claim: None,
         };
-        Poll::Ready(Ok(TcpSocket::with(
+        Poll::Ready(TcpSocket::with(
             self.net.clone(),
             self.family,
             permit,
             State::Connected(connected),
-        )))
-    }
-
-    /// Rejects the next connection.
-    pub(crate) fn refuse(&mut self) {
-        self.ahead = None;
+        ))
     }
 }
 
@@ -204,6 +205,9 @@ impl Default for Options {
     }
 }
 
+/// Counts a socket toward its pod's limit until its handle and its streams are gone.
+pub(crate) type SocketPermit = Arc<OwnedSemaphorePermit>;
+
 /// A guest's TCP socket.
 pub(crate) struct TcpSocket {
     net: GuestNetwork,
@@ -211,7 +215,7 @@ pub(crate) struct TcpSocket {
     pub(crate) options: Options,
     backlog: usize,
     state: State,
-    _permit: OwnedSemaphorePermit,
+    pub(crate) permit: SocketPermit,
 }
 
 enum State {
@@ -220,7 +224,7 @@ enum State {
     /// The socket holds a reference to the backlog, because it keeps listening even after a WASI
     /// 0.3 guest drops the stream of connections.
     Listening {
-        bound: Bound,
+        bound: Arc<Bound>,
         _backlog: Backlog,
     },
     Connecting(Connecting),
@@ -274,7 +278,7 @@ impl TcpSocket {
             options: Options::default(),
             backlog: BACKLOG_MAX,
             state,
-            _permit: permit,
+            permit: Arc::new(permit),
         }
     }
 
@@ -369,8 +373,9 @@ impl TcpSocket {
                     .early
                     .take()
                     .unwrap_or_else(|| bound.accept_queue.open(self.backlog));
+                let bound = Arc::new(bound);
                 self.state = State::Listening {
-                    bound,
+                    bound: Arc::clone(&bound),
                     _backlog: Arc::clone(&queue),
                 };
                 Ok(Accepting {
@@ -379,6 +384,8 @@ impl TcpSocket {
                     queue,
                     ahead: None,
                     decides_readiness,
+                    _bound: bound,
+                    _permit: Arc::clone(&self.permit),
                 })
             }
             other => {
@@ -525,7 +532,8 @@ impl TcpSocket {
 
     pub(crate) fn local_address(&self) -> Result<SocketAddr, SocketFailure> {
         let at = match &self.state {
-            State::Bound(bound) | State::Listening { bound, .. } => bound.at,
+            State::Bound(bound) => bound.at,
+            State::Listening { bound, .. } => bound.at,
             State::Connecting(connecting) => connecting.at,
             State::Connected(connected) => connected.at,
             State::New | State::Failed(_) => return Err(SocketFailure::InvalidState),

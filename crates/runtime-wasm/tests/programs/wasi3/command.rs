@@ -1,5 +1,6 @@
 //! A WASI 0.3 command. The arguments select the task.
 
+mod sockets;
 mod steps;
 
 use wasi3::say;
@@ -39,6 +40,8 @@ impl wasip3::exports::cli::run::Guest for Command {
                 monotonic_clock::wait_for(1).await;
             },
             ["steps", steps @ ..] => steps::run(steps).await,
+            ["behaviours"] => sockets::behaviours().await,
+            ["many"] => sockets::many().await,
             ["fail"] => return Err(()),
             ["exit", code] => wasip3::cli::exit::exit_with_code(code.parse().unwrap()),
             ["trap"] => panic!("asked to"),

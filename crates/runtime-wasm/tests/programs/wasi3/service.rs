@@ -40,6 +40,10 @@ impl wasip3::exports::http::handler::Guest for Service {
                 });
                 Ok(text(200, "begun\n".to_owned()))
             }
+            "/flood" => {
+                flood(rest);
+                Ok(text(200, "begun\n".to_owned()))
+            }
             "/endless" => {
                 let (mut to, body) = wit_stream::new();
                 wit_bindgen::spawn_local(async move {
@@ -134,4 +138,20 @@ async fn fetch(authority: &str) -> Result<u16, ErrorCode> {
         .unwrap();
     request.set_path_with_query(Some("/count")).unwrap();
     Ok(client::send(request).await?.get_status_code())
+}
+
+/// Begins one request more than a pod may have, and prints each error.
+fn flood(authority: &str) {
+    for _ in 0..=1_024 {
+        let (body_writer, body) = wit_stream::new();
+        let (trailers_writer, trailers) = wit_future::new(|| Ok(None));
+        let (request, sent) = Request::new(Fields::new(), Some(body), trailers, None);
+        request.set_scheme(Some(&Scheme::Http)).unwrap();
+        request.set_authority(Some(authority)).unwrap();
+        request.set_path_with_query(Some("/")).unwrap();
+        wit_bindgen::spawn_local(async move {
+            let _open = (body_writer, trailers_writer, sent);
+            eprintln!("{:?}", client::send(request).await.map(drop));
+        });
+    }
 }

@@ -3,9 +3,11 @@
 use std::future::poll_fn;
 use std::iter;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use tokio::sync::oneshot;
+use tokio_util::sync::PollSemaphore;
 use wasmtime::component::{
     Access, Accessor, Destination, FutureReader, Resource, Source, StreamConsumer, StreamProducer,
     StreamReader, StreamResult,
@@ -19,6 +21,7 @@ use wasmtime_wasi::p3::sockets::SocketResult;
 
 use super::{cast_owned, code, family, family_of, own, trap};
 use crate::wasi::sockets::connection::{Reader, Writer};
+use crate::wasi::sockets::tcp::SocketPermit;
 use crate::wasi::sockets::{Accepting, BUFFER, HasSockets, SocketFailure, Sockets, TcpSocket};
 
 impl Sockets<'_> {
@@ -30,7 +33,17 @@ impl Sockets<'_> {
 /// The stream of a listening socket's incoming connections.
 struct AcceptStream<T> {
     accepting: Accepting,
+    permits: PollSemaphore,
     sockets: for<'a> fn(&'a mut T) -> Sockets<'a>,
+}
+
+impl<T> AcceptStream<T> {
+    /// A stream has no way to report that the pod has too many sockets, so it waits for room.
+    fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<TcpSocket> {
+        ready!(self.accepting.poll_arrived(cx));
+        let permit = ready!(self.permits.poll_acquire(cx)).expect("nobody closes the semaphore");
+        self.accepting.poll_accept_with(permit)
+    }
 }
 
 /// Stays pending unless the guest cancels its call.
@@ -60,23 +73,20 @@ impl<T: 'static> StreamProducer<T> for AcceptStream<T> {
                 Poll::Pending => pending_unless_canceled(finish),
             };
         }
-        loop {
-            match self.accepting.poll_accept(cx) {
-                Poll::Ready(Ok(socket)) => {
-                    let sockets = (self.sockets)(store.data_mut());
-                    destination.set_buffer(Some(cast_owned(&sockets.table.push(socket)?)));
-                    return Poll::Ready(Ok(StreamResult::Completed));
-                }
-                // A stream of sockets has no way to report that there are too many, so reject the
-                // new client.
-                Poll::Ready(Err(_)) => self.accepting.refuse(),
-                Poll::Pending => return pending_unless_canceled(finish),
-            }
-        }
+        let Poll::Ready(socket) = self.poll_accept(cx) else {
+            return pending_unless_canceled(finish);
+        };
+        let sockets = (self.sockets)(store.data_mut());
+        destination.set_buffer(Some(cast_owned(&sockets.table.push(socket)?)));
+        Poll::Ready(Ok(StreamResult::Completed))
     }
 }
 
-type ResultSender = oneshot::Sender<Result<(), ErrorCode>>;
+/// Reports how one half of a connection has ended. The socket counts until then.
+struct ResultSender {
+    sender: oneshot::Sender<Result<(), ErrorCode>>,
+    _permit: SocketPermit,
+}
 
 /// The receiving half of a connection, with the channel for its final result.
 struct Incoming(Option<(Reader, ResultSender)>);
@@ -84,7 +94,7 @@ struct Incoming(Option<(Reader, ResultSender)>);
 impl Incoming {
     fn end(&mut self, outcome: Result<(), ErrorCode>) -> Poll<wasmtime::Result<StreamResult>> {
         if let Some((_, result_sender)) = self.0.take() {
-            let _ = result_sender.send(outcome);
+            let _ = result_sender.sender.send(outcome);
         }
         Poll::Ready(Ok(StreamResult::Dropped))
     }
@@ -138,7 +148,7 @@ impl Outgoing {
     fn end(&mut self, outcome: Result<(), ErrorCode>) -> Poll<wasmtime::Result<StreamResult>> {
         if let Some((mut writer, result_sender)) = self.0.take() {
             writer.shut();
-            let _ = result_sender.send(outcome);
+            let _ = result_sender.sender.send(outcome);
         }
         Poll::Ready(Ok(StreamResult::Dropped))
     }
@@ -216,8 +226,13 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
             socket.bind_ephemeral()?;
         }
         let accepting = socket.listen()?;
-        StreamReader::new(&mut store, AcceptStream { accepting, sockets })
-            .map_err(wasmtime_wasi::p3::sockets::SocketError::trap)
+        let permits = here.net.pod.socket_queue();
+        let stream = AcceptStream {
+            accepting,
+            permits,
+            sockets,
+        };
+        StreamReader::new(&mut store, stream).map_err(wasmtime_wasi::p3::sockets::SocketError::trap)
     }
 
     fn send(
@@ -225,14 +240,14 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
         socket: Resource<Handle>,
         mut data: StreamReader<u8>,
     ) -> wasmtime::Result<FutureReader<Result<(), ErrorCode>>> {
-        let writer = store
-            .get()
-            .table
-            .get_mut::<TcpSocket>(&own(&socket))?
-            .take_writer();
-        match writer {
+        let socket = store.get().table.get_mut::<TcpSocket>(&own(&socket))?;
+        match socket.take_writer() {
             Ok(writer) => {
-                let (result_sender, result) = oneshot::channel();
+                let (sender, result) = oneshot::channel();
+                let result_sender = ResultSender {
+                    sender,
+                    _permit: Arc::clone(&socket.permit),
+                };
                 data.pipe(&mut store, Outgoing(Some((writer, result_sender))))?;
                 FutureReader::new(&mut store, result)
             }
@@ -247,14 +262,14 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
         mut store: Access<'_, T, Self>,
         socket: Resource<Handle>,
     ) -> wasmtime::Result<(StreamReader<u8>, FutureReader<Result<(), ErrorCode>>)> {
-        let reader = store
-            .get()
-            .table
-            .get_mut::<TcpSocket>(&own(&socket))?
-            .take_reader();
-        match reader {
+        let socket = store.get().table.get_mut::<TcpSocket>(&own(&socket))?;
+        match socket.take_reader() {
             Ok(reader) => {
-                let (result_sender, result) = oneshot::channel();
+                let (sender, result) = oneshot::channel();
+                let result_sender = ResultSender {
+                    sender,
+                    _permit: Arc::clone(&socket.permit),
+                };
                 let stream =
                     StreamReader::new(&mut store, Incoming(Some((reader, result_sender))))?;
                 Ok((stream, FutureReader::new(&mut store, result)?))
