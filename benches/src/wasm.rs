@@ -111,6 +111,8 @@ struct Guests {
     hello2: PathBuf,
     /// The guest for WASI 0.3: instances that answer many requests.
     hello3: PathBuf,
+    /// A service whose requests take long.
+    compute: PathBuf,
 }
 
 /// Builds the guests of a workspace and returns their directory. It needs Rust's wasm32-wasip2
@@ -147,6 +149,7 @@ fn build(target: &Path) -> anyhow::Result<Guests> {
     Ok(Guests {
         hello2: serving.join("hello2.wasm"),
         hello3: serving.join("hello3.wasm"),
+        compute: serving.join("compute.wasm"),
     })
 }
 

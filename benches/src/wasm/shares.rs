@@ -1,5 +1,8 @@
-//! A computing guest's CPU share beside a service that is never idle. Neither has a CPU request.
+//! A computing guest's CPU share beside a busy host, and beside a service that is never idle. No
+//! pod has a CPU request.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -28,6 +31,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let images = vec![
         ("example.com/hello:1".into(), guests.hello3.clone()),
         ("example.com/spin:1".into(), spin),
+        ("example.com/compute:1".into(), guests.compute.clone()),
     ];
     let extras = Extras {
         node_ports: true,
@@ -44,6 +48,9 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let door = at(NODE_PORTS.start);
     serve(&api, "hello", "example.com/hello:1", NODE_PORTS.start).await?;
     until_answered(door).await?;
+    let port = NODE_PORTS.start + 1;
+    serve(&api, "compute", "example.com/compute:1", port).await?;
+    beside_busy_host(report, at(port)).await?;
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "spin"},
         "spec": {"containers": [{"name": "main", "image": "example.com/spin:1"}]},
@@ -82,6 +89,33 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         spin / hello,
         "",
         Target::AtLeast(0.5),
+    );
+    Ok(())
+}
+
+/// Times a long request beside one busy thread for each CPU. The member is this process's child, so
+/// both are in one scheduling group.
+async fn beside_busy_host(report: &mut Report, service: SocketAddr) -> anyhow::Result<()> {
+    const SAMPLES: usize = 5;
+    until_answered(service).await?;
+    let idle = requests_to(service, 1, SAMPLES, true).await?.quantile(0.5);
+    let measuring = Arc::new(());
+    for _ in 0..std::thread::available_parallelism()?.get() {
+        let measuring = Arc::downgrade(&measuring);
+        std::thread::spawn(move || while measuring.strong_count() > 0 {});
+    }
+    let busy = requests_to(service, 1, SAMPLES, true).await?.quantile(0.5);
+    report.time(
+        "a request that computes, on an idle host",
+        idle,
+        Target::None,
+    );
+    let times = busy.div_duration_f64(idle);
+    report.figure(
+        "  times as long on a busy host",
+        times,
+        "",
+        Target::AtMost(5.0),
     );
     Ok(())
 }

@@ -32,6 +32,18 @@ pub(crate) fn during_call(cpu_time: Duration) -> i32 {
     }
 }
 
+/// The CPU time for which a request is [favored].
+pub(crate) const FAVORED_REQUEST_MAX: Duration = Duration::from_secs(1);
+
+/// Returns the highest niceness of a guest that must not give way to the machine's other programs,
+/// while `others` guests spin too.
+///
+/// Three levels halve a thread's share. However many guests spin, they therefore weigh less than
+/// two ordinary threads for each CPU, which leaves enough time for consensus.
+pub(crate) fn favored(others: usize, cpus: usize) -> i32 {
+    1 + 3 * (others / cpus.max(1) + 1).ilog2() as i32
+}
+
 /// Returns the effective weight of a CPU request, in millicores. A small or absent request gets the
 /// lowest weight that [`SPINNING`] can express.
 pub(crate) fn weight(cpu_weight: u64) -> u64 {
@@ -50,7 +62,15 @@ pub(crate) fn while_spinning(cpu_weight: u64) -> i32 {
 
 #[cfg(test)]
 mod tests {
-    use super::{weight, while_spinning};
+    use super::*;
+
+    #[test]
+    fn favored_guests_weigh_less_than_two_ordinary_threads_for_each_cpu() {
+        for count in 1..=128 {
+            let together = count as f64 / STEP.powi(favored(count - 1, 2));
+            assert!(together < 4.0, "{count}: {together}");
+        }
+    }
 
     #[test]
     fn a_smaller_cpu_request_gives_a_spinning_guest_a_higher_niceness() {

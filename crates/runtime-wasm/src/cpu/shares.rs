@@ -5,9 +5,11 @@
 //! get half the services' share, weighted by requests. A service that waits for clients keeps its
 //! priority, however many guests spin.
 //!
+//! The machine's other programs can starve them too. The guests are then favored (`priority.rs`).
+//!
 //! This module schedules nothing. It only computes a thread's niceness.
 
-use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// The change in niceness per adjustment. Three levels roughly double or halve a thread's CPU
@@ -16,6 +18,12 @@ const STEP: i32 = 3;
 /// The maximum boost. Even with it, a spinning thread never outranks the threads that handle
 /// requests.
 const BOOST_MAX: i32 = 18;
+
+/// The guests are starved once they together get less than this part of one CPU, or of their demand
+/// if that is less.
+const STARVED_BELOW: f64 = 0.125;
+/// They stay so until they get more than a favored guest does beside a busy thread.
+const RECOVERED_ABOVE: f64 = 0.75;
 
 /// The measurements since the last adjustment, and the current boost.
 #[derive(Debug, Default)]
@@ -28,6 +36,7 @@ pub(crate) struct Shares {
     demand: AtomicU64,
     /// The amount subtracted from the niceness of spinning guests.
     boost: AtomicI32,
+    is_starved: AtomicBool,
 }
 
 /// The CPU time used by one class of guests.
@@ -78,7 +87,17 @@ impl Shares {
 
     /// Whether any thread spins, or pauses between two slices.
     pub(crate) fn is_spinning(&self) -> bool {
-        self.spinning.load(Ordering::SeqCst) > 0
+        self.spinning() > 0
+    }
+
+    /// Returns the number of such threads.
+    pub(crate) fn spinning(&self) -> usize {
+        self.spinning.load(Ordering::SeqCst)
+    }
+
+    /// Whether something other than guests takes the CPU from the spinning ones.
+    pub(crate) fn is_starved(&self) -> bool {
+        self.is_starved.load(Ordering::Relaxed)
     }
 
     /// Records the CPU time that a spinning guest used over the wall time `took`. The guest
@@ -91,11 +110,21 @@ impl Shares {
         );
     }
 
-    /// Adjusts the boost from the latest measurements, and resets them.
-    pub(crate) fn adjust(&self) {
+    /// Adjusts the boost from the measurements of the last `period`, and resets them.
+    pub(crate) fn adjust(&self, period: Duration) {
         let demand = self.demand.swap(0, Ordering::Relaxed) as f64;
         let (service_usage, service_request) = self.service_usage.take();
         let (spun, request) = self.spun.take();
+        if demand > 0.0 {
+            let enough = if self.is_starved() {
+                RECOVERED_ABOVE
+            } else {
+                STARVED_BELOW
+            };
+            let wanted = demand.min(period.as_nanos() as f64);
+            self.is_starved
+                .store(spun + service_usage < enough * wanted, Ordering::Relaxed);
+        }
         // The services' share, scaled to the spinning guests' requests.
         let service_share = service_usage * request / service_request.max(1.0);
         let boost = self.boost.load(Ordering::Relaxed);
@@ -135,7 +164,7 @@ mod tests {
         for _ in 0..periods {
             shares.record_service(service_usage, service_request);
             shares.spun(spun, request, Duration::from_nanos(demand));
-            shares.adjust();
+            shares.adjust(Duration::from_micros(1));
         }
         shares.niceness(OWN)
     }
@@ -154,6 +183,20 @@ mod tests {
             OWN - BOOST_MAX
         );
         assert_eq!(after(&shares, 20, [300, 900, 1_000], alike), OWN);
+    }
+
+    #[test]
+    fn guests_are_starved_while_other_programs_take_the_cpu() {
+        let shares = Shares::default();
+        let is_starved_after = |measurements| {
+            after(&shares, 1, measurements, [100, 100]);
+            shares.is_starved()
+        };
+        assert!(!is_starved_after([0, 2_000, 100_000]));
+        assert!(!is_starved_after([1_000, 15, 1_000]));
+        assert!(is_starved_after([0, 15, 1_000]));
+        assert!(is_starved_after([0, 450, 1_000]));
+        assert!(!is_starved_after([0, 990, 1_000]));
     }
 
     #[test]

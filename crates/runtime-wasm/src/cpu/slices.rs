@@ -15,6 +15,8 @@
 //!    and a larger `requests.cpu` raises their priority (`priority.rs`).
 //! 6. Busy services would starve those threads, so `shares.rs` lowers the niceness until spinning
 //!    guests get half as much CPU time as the services, with both weighted by their requests.
+//! 7. So would the machine's other programs. A guest is therefore *favored*, with nearly the
+//!    priority of the process, early in a request and while `shares.rs` finds the guests starved.
 //!
 //! The remaining rules refine these steps:
 //!
@@ -43,7 +45,7 @@
 //! `permits.rs` only limits the number of instances.
 //!
 //! The `wasm-cpu` benchmark measures steps 1, 2 and 5, `wasm-http` step 3, `wasm-hostile` steps 4
-//! and 5, and `wasm-shares` step 6.
+//! and 5, and `wasm-shares` steps 6 and 7.
 
 use std::cell::Cell;
 use std::fmt;
@@ -105,6 +107,8 @@ thread_local! {
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
     /// Whether that guest has files.
     static HAS_FILES: Cell<bool> = const { Cell::new(false) };
+    /// Whether that guest has begun a request in this slice.
+    static HAS_NEW_REQUEST: Cell<bool> = const { Cell::new(false) };
     /// Whether that guest runs on its caller's task.
     static IS_ON_CALLER: Cell<bool> = const { Cell::new(false) };
     /// The nanoseconds for which calls have borrowed this thread since a caller last yielded.
@@ -173,6 +177,11 @@ pub(crate) fn poll_yield(cx: &Context<'_>) -> Poll<()> {
     SLICE.set(Slice::Ended);
     cx.waker().wake_by_ref();
     Poll::Pending
+}
+
+/// Records that a client now waits for this thread's guest.
+pub(crate) fn begin_request() {
+    HAS_NEW_REQUEST.set(true);
 }
 
 /// Returns whether this thread is running a guest.
@@ -251,6 +260,7 @@ pub(crate) struct Ticker {
     ticked_at: Mutex<Instant>,
     threads: Threads,
     shares: Shares,
+    cpus: usize,
     /// One permit per guest that may spin at a time.
     spinning: Budget,
     /// Permits for throttled guests to sleep on their own thread, which is the cheapest way to
@@ -282,6 +292,7 @@ impl Ticker {
             ticked_at: Mutex::new(Instant::now()),
             threads: Threads::new(2 * spinning + WITH_FILES_MAX),
             shares: Shares::default(),
+            cpus,
             spinning: Budget::new(SPINNING, spinning as u64),
             sleep_permits: Semaphore::new(spinning),
             with_files: Budget::new(WITH_FILES, WITH_FILES_MAX as u64),
@@ -317,7 +328,7 @@ impl Ticker {
         let mut seen = Duration::ZERO;
         while self.advance() || !self.closed.load(Ordering::SeqCst) {
             if seen >= ADJUST_INTERVAL {
-                self.shares.adjust();
+                self.shares.adjust(seen);
                 seen = Duration::ZERO;
             }
             let turns = self.turns.load(Ordering::SeqCst);
@@ -524,25 +535,32 @@ struct Guest<F> {
     has_files: bool,
     /// The meter of the call that the guest handles, if any.
     call: Option<Arc<Meter>>,
+    /// The CPU time for which the guest's latest request is still favored.
+    favored_for: Duration,
     /// Declared after `future`, so that the channel closes once the future has been dropped.
     on_drop: Option<oneshot::Sender<()>>,
 }
 
 impl<F: Future> Guest<F> {
-    fn charge_cpu(&self, account: &Account, nanos: u64) {
+    fn charge_cpu(&mut self, account: &Account, nanos: u64) {
+        self.favored_for = self.favored_for.saturating_sub(Duration::from_nanos(nanos));
         account.charge_cpu(nanos);
         if let Some(meter) = &self.call {
             meter.add_cpu(nanos);
         }
     }
 
-    /// Returns the niceness of the thread on which the guest should spin.
-    fn niceness(&self, ticker: &Ticker, account: &Account) -> i32 {
+    /// Returns the niceness of the thread on which the guest should spin beside `others`.
+    fn niceness(&self, ticker: &Ticker, account: &Account, others: usize) -> i32 {
         let own = match &self.call {
             Some(meter) => priority::during_call(meter.cpu_time()),
             None => account.niceness.load(Ordering::Relaxed),
         };
-        ticker.shares.niceness(own)
+        let boosted = ticker.shares.niceness(own);
+        if self.favored_for.is_zero() && !ticker.shares.is_starved() {
+            return boosted;
+        }
+        boosted.min(priority::favored(others, ticker.cpus))
     }
 
     /// Polls the guest for one timed slice that begins at `now`. Afterwards, `wakes` shows whether
@@ -552,6 +570,7 @@ impl<F: Future> Guest<F> {
         SLICE.set(slice);
         SINCE.set(Some(now));
         HAS_FILES.set(self.has_files);
+        HAS_NEW_REQUEST.set(false);
         let polled = self
             .future
             .as_mut()
@@ -559,6 +578,9 @@ impl<F: Future> Guest<F> {
         self.wakes.end();
         self.spins = SLICE.get() == Slice::Ended;
         self.has_files = HAS_FILES.get();
+        if HAS_NEW_REQUEST.get() {
+            self.favored_for = priority::FAVORED_REQUEST_MAX;
+        }
         polled
     }
 
@@ -614,9 +636,12 @@ impl<F: Future> Guest<F> {
             slice = Slice::Running;
             let nanos = time.lap();
             self.charge_cpu(account, nanos);
-            ticker
-                .shares
-                .spun(nanos, account.weight.load(Ordering::Relaxed), now.elapsed());
+            let weight = account.weight.load(Ordering::Relaxed);
+            if self.favored_for.is_zero() {
+                ticker.shares.spun(nanos, weight, now.elapsed());
+            } else {
+                ticker.shares.record_service(nanos, weight);
+            }
             if polled.is_ready()
                 || !self.spins
                 || !self.wakes.is_due(task)
@@ -636,7 +661,8 @@ impl<F: Future> Guest<F> {
                 });
                 // A thread's niceness is fixed, so the guest must move to another thread when its
                 // own changes.
-                if turn.is_none() || self.niceness(ticker, account) != niceness {
+                let others = ticker.shares.spinning() - 1;
+                if turn.is_none() || self.niceness(ticker, account, others) != niceness {
                     return polled;
                 }
                 since = Instant::now();
@@ -666,6 +692,7 @@ impl<F: Future> Sliced<F> {
             spins: false,
             has_files: account.may_block,
             call: None,
+            favored_for: Duration::ZERO,
             on_drop: None,
         };
         let gate = account.virtual_pod.clone().map(SliceGate::new);
@@ -821,7 +848,7 @@ impl<F: Future> Sliced<F> {
             let ticks = Arc::clone(ticker);
             let account = Arc::clone(&self.account);
             let task = cx.waker().clone();
-            let niceness = guest.niceness(ticker, &account);
+            let niceness = guest.niceness(ticker, &account, ticker.shares.spinning());
             self.thread_task = Some(ticker.threads.run(niceness, move |cancellation| {
                 let polled = guest.spin(&ticks, &account, &task, niceness, turn, cancellation);
                 (guest, polled)

@@ -688,6 +688,7 @@ async fn handle_requests(
                     .is_ready();
             match owner.pool().next(worker, may_take) {
                 Next::Take(job) => {
+                    slices::begin_request();
                     idle_since = None;
                     in_flight.push(handle_job(accessor, service, worker, job));
                     continue;

@@ -731,6 +731,7 @@ async fn handle(
     request: Request<RequestBody>,
     response_sender: ResponseSender,
 ) -> wasmtime::Result<()> {
+    slices::begin_request();
     let Some(Handler::Wasi2(handler)) = code.handler() else {
         return Err(wasmtime::Error::msg(
             "the program has no handler of WASI 0.2",

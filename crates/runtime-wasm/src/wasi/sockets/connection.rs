@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::{BUFFER, SocketFailure};
 use crate::cpu::placement::Spawner;
+use crate::cpu::slices;
 use crate::memory::Held;
 
 /// How long the last written bytes may take to drain after the guest has closed the connection.
@@ -30,6 +31,8 @@ pub(crate) struct Reader {
     /// The bytes that a readiness check has read ahead.
     ahead: Bytes,
     broken: bool,
+    /// Whether the guest has accepted the connection, so that what it reads are requests.
+    pub(super) is_accepted: bool,
     _held: Arc<Held>,
 }
 
@@ -61,6 +64,7 @@ pub(super) fn split(stream: Box<dyn Stream>, held: Held, io: &Spawner) -> (Reade
         half: Some(from),
         ahead: Bytes::new(),
         broken: false,
+        is_accepted: false,
         _held: Arc::clone(&held),
     };
     (
@@ -91,6 +95,9 @@ impl Reader {
             Ok(()) if count > 0 => {
                 chunk.truncate(count);
                 self.ahead = chunk.freeze();
+                if self.is_accepted {
+                    slices::begin_request();
+                }
             }
             Ok(()) => self.half = None,
             Err(_) => {

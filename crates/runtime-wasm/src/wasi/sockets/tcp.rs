@@ -153,7 +153,8 @@ impl Accepting {
             return Poll::Pending;
         };
         let stream: Box<dyn Stream> = Box::new(TokioStream(stream));
-        let (reader, writer) = split(stream, held, &self.net.io);
+        let (mut reader, writer) = split(stream, held, &self.net.io);
+        reader.is_accepted = true;
         let connected = Connected {
             at,
             peer: from,
