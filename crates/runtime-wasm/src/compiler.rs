@@ -732,6 +732,15 @@ impl Compiler {
         } else {
             offers::calls(&bytes)
         };
+        // Without the proposals for threads and stackful lifting, a task that blocks keeps all
+        // others out of its component instance.
+        let blocked_tasks = match calls {
+            Calls::Single => 1,
+            Calls::Concurrent => nesting::callees(&bytes),
+        };
+        if blocked_tasks > nesting::CALLEES_MAX {
+            return Err(CompileError::Nesting);
+        }
         let flavor = engine(&self.engines, metering, calls)?;
         let sealer = is_secret(&bytes).then(|| Sealer::of_contents(&bytes));
         let stored_code = self.store.load(&flavor, &key, sealer.as_ref());
@@ -749,6 +758,7 @@ impl Compiler {
                 cost: code_size(&bytes),
                 footprint,
                 has_cached_functions,
+                blocked_tasks,
                 has_gc_heap: has_gc_heap(&bytes),
                 has_line_numbers: has_line_numbers(&bytes),
                 imports,

@@ -199,6 +199,15 @@ impl Container {
             .expect("only an application or a library that has not started has no program")
     }
 
+    /// Returns how many of the node's instances each of the container's counts as.
+    pub(crate) fn weight(&self) -> u32 {
+        let components = self.application.iter().flat_map(|parts| &parts.components);
+        let own = self.current_program().map_or(1, |program| program.weight);
+        components
+            .map(|component| component.weight())
+            .fold(own, u32::max)
+    }
+
     fn current_program(&self) -> Option<&Arc<Program>> {
         let initializer = self.initializer.as_ref();
         let snapshot = initializer.and_then(|initializer| initializer.snapshot.get());

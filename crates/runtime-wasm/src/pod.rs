@@ -622,7 +622,8 @@ impl PodWorker {
         let permit = if container.library.is_some() {
             None
         } else {
-            match self.shared.instances.try_take(self.owner(), 1) {
+            let weight = container.weight().into();
+            match self.shared.instances.try_take(self.owner(), weight) {
                 Ok(permit) => Some(permit),
                 Err(exhausted) => return failed(exhausted.to_string()),
             }

@@ -31,6 +31,9 @@ use crate::wasi::offers::Calls;
 
 /// The number of tables that a pool has for each guest, and that one core module may have.
 const TABLES_PER_GUEST: u32 = 4;
+/// The number of stacks that a pool has for each guest with concurrent calls. A blocked task keeps
+/// one, and wasmtime needs another to continue.
+const STACKS_PER_CONCURRENT_GUEST: u32 = 2;
 /// The maximum number of elements in a table. Go uses one per function, so a large program exceeds
 /// wasmtime's default of 20,000.
 const TABLE_ELEMENTS_MAX: usize = 200_000;
@@ -55,7 +58,8 @@ const WARM_SLOTS_PER_SHARD: u32 = 32;
 /// wasmtime gives a pool one shard for each CPU, up to this many.
 const SHARDS_MAX: usize = 16;
 /// The maximum number of instances in all pools of a node together. Even unused, each takes 4 GiB
-/// of address space and two of the 65,530 memory mappings that Linux allows by default.
+/// of address space and two of the 65,530 memory mappings that Linux allows by default. So does
+/// each further stack, which therefore counts as an instance.
 const POOLED_INSTANCES_MAX: u32 = 20_000;
 /// If more of a pool's free slots have been used, its engine is dropped with its last program.
 const USED_SLOTS_MAX: u32 = 32;
@@ -104,7 +108,10 @@ enum FlavorState {
     Absent,
     Kept(Arc<Flavor>),
     /// A pooled engine that only its programs keep alive.
-    Released(Weak<Flavor>),
+    Released {
+        flavor: Weak<Flavor>,
+        stacks: u32,
+    },
     Failed(EngineError),
 }
 
@@ -258,12 +265,11 @@ impl Engines {
         match &*state {
             FlavorState::Absent => {}
             FlavorState::Kept(flavor) => return Ok(Arc::clone(flavor)),
-            FlavorState::Released(flavor) => {
+            FlavorState::Released { flavor, stacks } => {
                 if let Some(flavor) = flavor.upgrade() {
                     return Ok(flavor);
                 }
-                self.pooled_instances
-                    .fetch_sub(self.max_instances, Ordering::Relaxed);
+                self.pooled_instances.fetch_sub(*stacks, Ordering::Relaxed);
             }
             FlavorState::Failed(error) => return Err(error.clone()),
         }
@@ -295,7 +301,10 @@ impl Engines {
                     && let FlavorState::Kept(flavor) = &*state
                     && flavor.used_slots() > USED_SLOTS_MAX
                 {
-                    *state = FlavorState::Released(Arc::downgrade(flavor));
+                    *state = FlavorState::Released {
+                        flavor: Arc::downgrade(flavor),
+                        stacks: pooled_stacks(self.max_instances, calls),
+                    };
                 }
             }
         }
@@ -303,7 +312,7 @@ impl Engines {
 
     fn start_pooled(&self, metering: Metering, calls: Calls) -> wasmtime::Result<Flavor> {
         let start = |pool| Flavor::new(pool, metering, calls, Strategy::Cranelift, self);
-        start(self.next_pool()).or_else(|error| {
+        start(self.next_pool(calls)).or_else(|error| {
             tracing::warn!(%error, "no pool of Wasm instances: fewer can run, and they start slower");
             let limit = self.max_instances.min(UNPOOLED_INSTANCES_MAX);
             self.instances.set_limit(limit.into());
@@ -312,14 +321,15 @@ impl Engines {
     }
 
     /// Returns the size of another pool, or `None` if the engine has to do without one.
-    fn next_pool(&self) -> Option<u32> {
+    fn next_pool(&self, calls: Calls) -> Option<u32> {
         // wasmtime commits all tables of a pool at once. Windows does not overcommit, so an idle
         // pool would take gigabytes.
         if cfg!(windows) {
             return None;
         }
         let size = self.max_instances;
-        let add = |total| Some(total + size).filter(|total| *total <= POOLED_INSTANCES_MAX);
+        let stacks = pooled_stacks(size, calls);
+        let add = |total| Some(total + stacks).filter(|total| *total <= POOLED_INSTANCES_MAX);
         let pooled = &self.pooled_instances;
         let reserved = pooled.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
         if reserved.is_err() {
@@ -419,7 +429,9 @@ impl Flavor {
         };
         let mut config = settings.config();
         if let Some(instances) = pool {
-            config.allocation_strategy(InstanceAllocationStrategy::Pooling(pooling(instances)));
+            config.allocation_strategy(InstanceAllocationStrategy::Pooling(pooling(
+                instances, calls,
+            )));
         }
         let engine = Engine::new(&config)?;
         // The guests of unit tests import nothing, and linking WASI takes long to compile. rustc
@@ -479,7 +491,7 @@ fn flat_costs() -> OperatorCost {
 ///
 /// wasmtime could batch such releases, but then the memory of a guest that has exited would stay in
 /// use until enough others have followed.
-fn pooling(instances: u32) -> PoolingAllocationConfig {
+fn pooling(instances: u32, calls: Calls) -> PoolingAllocationConfig {
     // Linux 6.7 and later report which pages a guest wrote, so only those need clearing.
     let keep_resident = if PoolingAllocationConfig::is_pagemap_scan_available() {
         KEEP_WRITTEN_BYTES
@@ -495,7 +507,7 @@ fn pooling(instances: u32) -> PoolingAllocationConfig {
         .total_component_instances(instances)
         .total_memories(instances)
         .total_tables(instances.saturating_mul(TABLES_PER_GUEST))
-        .total_stacks(instances)
+        .total_stacks(pooled_stacks(instances, calls))
         .total_gc_heaps(instances)
         .max_memories_per_module(MEMORIES_MAX)
         .max_tables_per_module(TABLES_PER_GUEST)
@@ -508,6 +520,19 @@ fn pooling(instances: u32) -> PoolingAllocationConfig {
         .async_stack_keep_resident(KEEP_STACK_BYTES)
         .pagemap_scan(Enabled::Auto);
     pool
+}
+
+fn pooled_stacks(instances: u32, calls: Calls) -> u32 {
+    match calls {
+        Calls::Single => instances,
+        Calls::Concurrent => instances * STACKS_PER_CONCURRENT_GUEST,
+    }
+}
+
+/// Returns how many guests' stacks one instance may take from a pool. wasmtime takes them without
+/// asking, so they are charged in advance.
+pub(super) fn stack_slots(blocked_tasks: u32) -> u32 {
+    (blocked_tasks + 1).div_ceil(STACKS_PER_CONCURRENT_GUEST)
 }
 
 /// Returns how many guests' memories or tables one instance takes from a pool. A garbage-collected
@@ -558,7 +583,7 @@ mod tests {
     #[test]
     fn the_largest_node_has_two_pools() {
         let engines = engines(10_000, Slicing::Fuel);
-        let pools = [(); 3].map(|()| engines.next_pool());
+        let pools = [(); 3].map(|()| engines.next_pool(Calls::Single));
         assert_eq!(pools, [Some(10_000), Some(10_000), None]);
     }
 

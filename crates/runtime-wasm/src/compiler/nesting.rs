@@ -3,35 +3,57 @@
 //! wasmtime 48 has no such limit, and its compiler can run out of memory.
 
 use wasmparser::{
-    ComponentAlias, ComponentExternalKind, ComponentInstance, ComponentOuterAliasKind,
-    ComponentTypeRef, Encoding, Parser, Payload,
+    CanonicalFunction, ComponentAlias, ComponentExternalKind, ComponentInstance,
+    ComponentOuterAliasKind, ComponentTypeRef, Encoding, Parser, Payload,
 };
 
 /// How many bytes of definitions the repeated instantiations of components may add. Core modules do
 /// not count, because each is compiled only once.
 const REPEATED_BYTES_MAX: u64 = 1 << 20;
+/// The most [callees](Size::callees) of a component with concurrent calls.
+pub(super) const CALLEES_MAX: u32 = 63;
 /// The size of a component that is imported, or exported by an instance. It could be any other.
-const UNKNOWN: u64 = u64::MAX;
+const UNKNOWN: Size = Size {
+    bytes: u64::MAX,
+    callees: u32::MAX,
+};
 /// What a nested module or component adds to its parent, even without an instance.
 const HEADER_BYTES: u64 = 8;
 
+/// What one instance of a component consists of, with each component that it instantiates.
+#[derive(Clone, Copy, Default)]
+struct Size {
+    /// The bytes of its definitions.
+    bytes: u64,
+    /// The instances that lift functions, and in which a task can therefore run.
+    callees: u32,
+}
+
 /// A module or a component that is being read.
+#[derive(Default)]
 struct Scope {
     is_component: bool,
-    /// The bytes of its definitions so far, including those of each component that it instantiates.
-    size: u64,
-    /// The same for each component in its index space.
-    components: Vec<u64>,
+    lifts: bool,
+    size: Size,
+    /// The size of each component in its index space.
+    components: Vec<Size>,
 }
 
 impl Scope {
     fn add(&mut self, bytes: u64) {
-        self.size = self.size.saturating_add(bytes);
+        self.size.bytes = self.size.bytes.saturating_add(bytes);
+    }
+
+    fn add_callees(&mut self, count: u32) {
+        self.size.callees = self.size.callees.saturating_add(count);
     }
 
     /// Returns the size of a component. The compiler rejects an invalid index.
-    fn component(&self, index: u32) -> u64 {
-        self.components.get(index as usize).copied().unwrap_or(0)
+    fn component(&self, index: u32) -> Size {
+        self.components
+            .get(index as usize)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Follows the instantiations in a section, and the components that it adds to the index space.
@@ -43,9 +65,16 @@ impl Scope {
                         component_index, ..
                     } = instance
                     {
-                        self.add(self.component(component_index));
+                        let size = self.component(component_index);
+                        self.add(size.bytes);
+                        self.add_callees(size.callees);
                     }
                 }
+            }
+            Payload::ComponentCanonicalSection(functions) => {
+                let mut functions = functions.into_iter().map_while(Result::ok);
+                self.lifts |=
+                    functions.any(|function| matches!(function, CanonicalFunction::Lift { .. }));
             }
             Payload::ComponentImportSection(imports) => {
                 for import in imports.into_iter().map_while(Result::ok) {
@@ -73,7 +102,7 @@ impl Scope {
     }
 
     /// Returns the size of the component that an alias names, or `None` if it names something else.
-    fn aliased_component(&self, alias: &ComponentAlias<'_>, parents: &[Self]) -> Option<u64> {
+    fn aliased_component(&self, alias: &ComponentAlias<'_>, parents: &[Self]) -> Option<Size> {
         match *alias {
             ComponentAlias::InstanceExport {
                 kind: ComponentExternalKind::Component,
@@ -94,19 +123,30 @@ impl Scope {
 
 /// Returns whether a binary must not be compiled. The compiler reports a malformed one itself.
 pub(super) fn expands_too_far(binary: &[u8]) -> bool {
+    expand(binary).is_none()
+}
+
+/// Returns the number of a component's [callees](Size::callees).
+pub(super) fn callees(binary: &[u8]) -> u32 {
+    expand(binary).unwrap_or(UNKNOWN).callees
+}
+
+/// Returns the size of a binary's instance, or `None` if it repeats too many definitions.
+fn expand(binary: &[u8]) -> Option<Size> {
     let mut scopes: Vec<Scope> = Vec::new();
     let mut defined_bytes = 0;
     for payload in Parser::new(0).parse_all(binary).map_while(Result::ok) {
         match payload {
             Payload::Version { encoding, .. } => scopes.push(Scope {
                 is_component: encoding == Encoding::Component,
-                size: 0,
-                components: Vec::new(),
+                ..Scope::default()
             }),
             Payload::End(_) => {
-                let Some(ended) = scopes.pop() else { break };
+                let Some(mut ended) = scopes.pop() else { break };
+                ended.add_callees(ended.lifts.into());
                 let Some(parent) = scopes.last_mut() else {
-                    return ended.size > defined_bytes + REPEATED_BYTES_MAX;
+                    let fits = ended.size.bytes <= defined_bytes + REPEATED_BYTES_MAX;
+                    return fits.then_some(ended.size);
                 };
                 defined_bytes += HEADER_BYTES;
                 parent.add(HEADER_BYTES);
@@ -130,7 +170,7 @@ pub(super) fn expands_too_far(binary: &[u8]) -> bool {
             }
         }
     }
-    false
+    Some(Size::default())
 }
 
 #[cfg(test)]

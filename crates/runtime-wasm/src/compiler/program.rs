@@ -12,7 +12,7 @@ use wasmtime::{Engine, ExternType, Module};
 use crate::calls::exports::Exports;
 use crate::compiler::binary::{HANDLER_2, HANDLER_3, RUN_2, RUN_3};
 use crate::compiler::compiled::Compiled;
-use crate::compiler::engine::{Flavor, pool_slots};
+use crate::compiler::engine::{Flavor, pool_slots, stack_slots};
 use crate::compiler::error::{CompileError, LinkError};
 use crate::compiler::job::Job;
 use crate::compiler::saved::SavedCode;
@@ -37,7 +37,8 @@ pub(crate) struct Program {
     pub(super) loading: tokio::sync::Mutex<()>,
     pub(super) job: Job,
     /// How many ordinary instances one of the program's instances counts as, from 1 to 33. It is
-    /// more than 1 with several memories, a memory and a garbage-collected heap, or many tables.
+    /// more than 1 with several memories, a memory and a garbage-collected heap, many tables,
+    /// or concurrent calls into several nested components.
     pub(crate) weight: u32,
     /// Whether the program asks for the termination signal, and is therefore expected to exit by
     /// itself.
@@ -67,7 +68,7 @@ impl Program {
             saved: Mutex::default(),
             loading: tokio::sync::Mutex::default(),
             job: job.clone(),
-            weight: weight_of(compiled, job.has_gc_heap),
+            weight: weight_of(compiled, job.has_gc_heap).max(stack_slots(job.blocked_tasks)),
             handles_termination,
             missing: code.missing.clone(),
             link_error: code.linked.as_ref().err().cloned(),

@@ -159,7 +159,7 @@ fn exec(
         .map_err(|error| OpenError::other(error.to_string()))?
         .ok_or_else(no_command)?;
     let owner = container.account.memory.owner();
-    let permit = shared.instances.try_take(owner, 1);
+    let permit = shared.instances.try_take(owner, container.weight().into());
     let permit = permit.map_err(|exhausted| OpenError::other(exhausted.to_string()))?;
     let stdin = Flow::default();
     let stdout = Flow::default();

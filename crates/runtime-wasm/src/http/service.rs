@@ -121,12 +121,7 @@ impl std::fmt::Debug for Service {
 
 /// Serves requests until the container is asked to stop.
 pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> Exit {
-    // An application has no program of its own.
-    let weight = if container.application.is_some() {
-        1
-    } else {
-        container.program().weight
-    };
+    let weight = container.weight();
     let owner = container.account.memory.owner();
     let service = Service {
         shared: Arc::clone(shared),

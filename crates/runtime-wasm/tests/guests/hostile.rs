@@ -486,3 +486,42 @@ fn a_guest_over_its_task_limit_is_terminated() {
     assert_eq!(exit.code, 134, "{exit:?}");
     neighbor_is_healthy(&world, "neighbour");
 }
+
+#[test]
+fn the_code_of_shared_libraries_counts_toward_the_descriptors_of_their_namespace() {
+    with_files(
+        128,
+        "the_code_of_shared_libraries_counts_toward_the_descriptors_of_their_namespace",
+        shared_libraries,
+    );
+}
+
+/// The namespace gets 48 descriptors, and each library may hold 20.
+fn shared_libraries() {
+    let library = format!(
+        r#"(component
+            (core module $m {} (func (export "f")))
+            (core instance $i (instantiate $m))
+            (func (export "f") (canon lift (core func $i "f"))))"#,
+        "(memory 0)".repeat(20)
+    );
+    let world = World::new();
+    let failure_of = |name: &str| {
+        let started = world.launch(&library, |spec| {
+            name.clone_into(&mut spec.id.container);
+            let annotations = &mut spec.pod.annotations;
+            annotations.insert("coracle.dev/call-instances".into(), "shared".into());
+        });
+        world.host.wait("outcome", |event| match event {
+            RuntimeEvent::ReadinessReported { id, ready: true } if *id == started => Some(None),
+            RuntimeEvent::ContainerExited { id, exit } if *id == started => {
+                Some(exit.message.clone())
+            }
+            _ => None,
+        })
+    };
+    assert_eq!(failure_of("first"), None);
+    assert_eq!(failure_of("second"), None);
+    let message = failure_of("third").unwrap();
+    assert!(message.contains("file descriptors"), "{message}");
+}

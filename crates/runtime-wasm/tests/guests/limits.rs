@@ -323,3 +323,36 @@ fn a_spinning_guest_terminates_with_its_runtime() {
     }
     world.end();
 }
+
+#[test]
+fn a_composed_guest_with_concurrent_calls_takes_instances_for_its_stacks() {
+    let composed = |parts: usize| {
+        format!(
+            r#"(component
+                (type (stream u8))
+                (component $part
+                    (core module $m (func (export "f") (result i32) (i32.const 0)))
+                    (core instance $i (instantiate $m))
+                    (func (export "run") (result (result)) (canon lift (core func $i "f"))))
+                {}
+                (export "wasi:cli/run@0.2.0" (instance 0)))"#,
+            "(instance (instantiate $part))".repeat(parts)
+        )
+    };
+    let start = |parts| {
+        let mut options = WasmOptions::default();
+        options.max_instances = 8;
+        let world = World::with(options);
+        world
+            .runtime
+            .import("guest", composed(parts).as_bytes())
+            .unwrap();
+        world.create(spec("guest"))?;
+        world.start(&spec("guest").id)
+    };
+    start(11).unwrap();
+    for (parts, words) in [(12, "instances"), (64, "nested components")] {
+        let error = format!("{:?}", start(parts).unwrap_err());
+        assert!(error.contains(words), "{error}");
+    }
+}
