@@ -10,6 +10,7 @@ use crate::tests;
 
 tests! {
     a_program_in_python_says_that_it_compiles_and_is_served: [Python("componentize_py")],
+    an_initialized_python_plugin_gets_a_warning_about_random_whose_remedy_works: [Python("componentize_py")],
     a_program_in_c_is_served: [Python("ziglang")],
     a_program_in_zig_is_served: [Python("ziglang")],
     programs_in_rust_are_served: [WasmTargets],
@@ -197,4 +198,66 @@ fn a_program_in_python_says_that_it_compiles_and_is_served() {
         events.starts_with("Compiling image \"test/python:v1\" ("),
         "{events}"
     );
+}
+
+mod dice {
+    coracle::bindgen!(Dice {
+        inline: "package test:dice; world dice { export roll: func(seeds: bool) -> u64; }"
+    });
+
+    pub(super) const WIT: &str =
+        "package test:dice; world dice { export roll: func(seeds: bool) -> u64; }";
+    pub(super) const SOURCE: &str = "
+import random, wit_world
+
+class WitWorld(wit_world.WitWorld):
+    def roll(self, seeds):
+        if seeds:
+            random.seed()
+        with open('/tmp/rolls', 'a'):
+            print('rolling', flush=True)
+        return random.getrandbits(64)
+";
+}
+
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn an_initialized_python_plugin_gets_a_warning_about_random_whose_remedy_works() {
+    let user = User::new();
+    let file = user.path("dice.wasm");
+    python_component("dice", &[dice::WIT, dice::SOURCE].concat(), &file, || {
+        user.write("dice.wit", dice::WIT);
+        user.write("app.py", dice::SOURCE);
+        let built = Command::new("python3")
+            .args(["-c", "import componentize_py; componentize_py.script()"])
+            .args(["-d", "dice.wit", "componentize", "app", "-o", "dice.wasm"])
+            .current_dir(user.directory())
+            .output()
+            .expect("Python runs");
+        assert!(built.status.success(), "{built:?}");
+    });
+    let log = std::fs::File::create(user.path("log")).expect("a file is created");
+    let subscriber = tracing_subscriber::fmt().with_writer(log).finish();
+    let _logging = tracing::subscriber::set_default(subscriber);
+
+    let builder = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual);
+    let cluster = builder.start().await.expect("the cluster starts");
+    let plugin = cluster
+        .plugin::<dice::Dice>("dice")
+        .wasm(std::fs::read(file).expect("the plugin is built"))
+        .disk(1 << 20)
+        .initialize("", async |p, store| {
+            p.call_roll(store, false).await.map(drop)
+        })
+        .deploy()
+        .await
+        .expect("the plugin is deployed");
+    let roll = async |seeds: bool| {
+        let call = plugin.call(async move |p, store| p.call_roll(store, seeds).await);
+        call.await.expect("the call succeeds")
+    };
+    assert_eq!(roll(false).await, roll(false).await);
+    assert_ne!(roll(true).await, roll(true).await);
+    let log = std::fs::read_to_string(user.path("log")).expect("the log is text");
+    assert!(log.contains("call `random.seed()`"), "{log}");
+    cluster.shutdown().await.expect("the cluster stops");
 }
