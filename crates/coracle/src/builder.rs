@@ -13,6 +13,7 @@ use coracle_node_driver::images::Image;
 use coracle_peers::join::JoinOptions;
 use coracle_server::audit::AuditOptions;
 use coracle_server::limits::Limits;
+use futures_util::future::BoxFuture;
 
 use crate::{Cluster, Error};
 
@@ -39,7 +40,25 @@ mod functions;
 pub struct ClusterBuilder {
     pub(crate) config: ClusterConfig,
     /// The manifests passed to [`Self::crd`], or the reason why one could not be serialized.
-    crds: Vec<Result<String, CrdError>>,
+    crds: Vec<Result<Crd, CrdError>>,
+}
+
+#[derive(Clone, Debug)]
+struct Crd {
+    manifest: String,
+    /// Applying needs all HTTP routes. With this pointer, only a program that has a CRD links them.
+    apply: fn(&Cluster, String) -> BoxFuture<'_, Result<(), Error>>,
+}
+
+impl Crd {
+    fn new(manifest: String) -> Self {
+        Self {
+            manifest,
+            apply: |cluster, manifest| {
+                Box::pin(async move { cluster.apply(manifest).await.map(drop) })
+            },
+        }
+    }
 }
 
 /// A CRD that cannot be serialized.
@@ -562,8 +581,8 @@ impl ClusterBuilder {
     #[must_use]
     pub fn crd(mut self, crd: impl serde::Serialize) -> Self {
         self.crds.push(match serde_json::to_value(crd) {
-            Ok(serde_json::Value::String(yaml)) => Ok(yaml),
-            Ok(value) => Ok(value.to_string()),
+            Ok(serde_json::Value::String(yaml)) => Ok(Crd::new(yaml)),
+            Ok(value) => Ok(Crd::new(value.to_string())),
             Err(error) => Err(CrdError {
                 cause: Arc::new(error),
             }),
@@ -821,12 +840,12 @@ impl ClusterBuilder {
     /// or too new, or the runtime cannot start. Also fails if an [image](Self::image) is not
     /// WebAssembly, or the API server rejects a CRD passed to [`Self::crd`].
     pub async fn start(mut self) -> Result<Cluster, Error> {
-        let manifests: Result<Vec<String>, CrdError> = self.crds.drain(..).collect();
-        let manifests =
-            manifests.map_err(|error| Error::new(crate::ErrorKind::Invalid, error.to_string()))?;
+        let crds: Result<Vec<Crd>, CrdError> = self.crds.drain(..).collect();
+        let crds =
+            crds.map_err(|error| Error::new(crate::ErrorKind::Invalid, error.to_string()))?;
         let cluster = Cluster::new(start::start(self.config).await?);
-        for manifest in manifests {
-            if let Err(error) = cluster.apply(&manifest).await {
+        for Crd { manifest, apply } in crds {
+            if let Err(error) = apply(&cluster, manifest).await {
                 // Dropping the cluster would not wait for it to stop, and the caller may retry
                 // right away. The first error is the one to report.
                 let _ = cluster.shutdown().await;

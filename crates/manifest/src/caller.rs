@@ -36,12 +36,18 @@ const METADATA_LIST: &str =
 )]
 pub struct Caller {
     pub router: axum::Router,
-    pub views: watch::Receiver<View>,
-    pub lost: watch::Receiver<LostContainers>,
+    pub observer: Observer,
     /// The extensions that identify the user and mark a client as external to the process.
     pub extensions: http::Extensions,
     /// The impersonation and user agent headers.
     pub headers: http::HeaderMap,
+}
+
+/// Follows a member's state. It has no router, so a program that only waits links no HTTP route.
+#[derive(Debug)]
+pub struct Observer {
+    pub views: watch::Receiver<View>,
+    pub lost: watch::Receiver<LostContainers>,
 }
 
 /// A successful response.
@@ -186,7 +192,7 @@ impl Caller {
     /// object healthy.
     fn describe_lag(&self, key: &ObjectKey) -> Option<&'static str> {
         let view = self.view();
-        if self.predates_restart(&view, key) {
+        if self.observer.predates_restart(&view, key) {
             return Some("The status is from before a node restarted.");
         }
         let object = view.object(key)?.value(None);
@@ -194,15 +200,17 @@ impl Caller {
             .then_some("The pods are ready, but a Service that selects them does not list them.")
     }
 
+    pub fn view(&self) -> View {
+        self.observer.views.borrow().clone()
+    }
+}
+
+impl Observer {
     /// Returns whether the status of a pod, workload or Service still counts a container that was
     /// lost when a node of this process restarted.
     pub fn predates_restart(&self, view: &View, key: &ObjectKey) -> bool {
         view.object(key)
             .is_some_and(|object| lag::predates_restart(view, &self.lost.borrow(), object))
-    }
-
-    pub fn view(&self) -> View {
-        self.views.borrow().clone()
     }
 
     /// Waits until `look` finds something in the member's state. `look` is called at least once.

@@ -361,7 +361,7 @@ impl<'a> Pass<'a> {
             let conflict = crd.conflict().map(str::to_owned);
             (conflict.is_some() || crd.is_accepted()).then_some(conflict)
         };
-        let (code, cause) = match self.caller.until(NAMES_WAIT, decided).await {
+        let (code, cause) = match self.caller.observer.until(NAMES_WAIT, decided).await {
             Ok(None) => return Ok(()),
             Ok(Some(conflict)) => (409, conflict),
             Err(Interrupted::Timeout) => (

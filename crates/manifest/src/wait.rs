@@ -45,7 +45,7 @@ pub(super) async fn until_settled(
         .filter_map(|(at, item)| PendingObject::new(at, item))
         .collect();
     let look = |view: &View| has_ended(caller, view, &mut open).then_some(());
-    let outcome = caller.until(timeout, look).await;
+    let outcome = caller.observer.until(timeout, look).await;
     let view = caller.view();
     let mut claims = Claims::default();
     let mut unready = 0;
@@ -154,7 +154,7 @@ impl PendingObject {
                 let value = object.value(None);
                 let progress = condition::of_applied(&self.key.resource, &value);
                 let lags = progress == Progress::Met
-                    && (caller.predates_restart(view, &self.key)
+                    && (caller.observer.predates_restart(view, &self.key)
                         || lag::awaits_endpoints(view, &self.key, &value));
                 // A lag depends on other objects, so it can end while this one stays the same.
                 self.evaluated = (!lags).then_some(object.revision());

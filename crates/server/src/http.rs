@@ -15,7 +15,7 @@ use coracle_credentials::keyring::Credential;
 use coracle_credentials::tls::Expiry;
 use coracle_engine::{Published as _, Reply, unavailable};
 use coracle_http::body::WakeOnEnd;
-use coracle_manifest::caller::Caller;
+use coracle_manifest::caller::{Caller, Observer};
 use coracle_network::tunnel::proxy::is_proxy;
 use coracle_routes::{Found, Permission};
 use futures_util::future::{FutureExt as _, select_all};
@@ -520,13 +520,18 @@ pub fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
     let mut extensions = http::Extensions::new();
     extensions.insert(Trusted(user));
     let router = router(Arc::clone(server));
-    let views = server.replica.views.clone();
     Caller {
         router,
-        views,
-        lost: server.api.nodes.lost.subscribe(),
+        observer: observer(server),
         extensions,
         headers: HeaderMap::new(),
+    }
+}
+
+pub fn observer(server: &HttpServer) -> Observer {
+    Observer {
+        views: server.replica.views.clone(),
+        lost: server.api.nodes.lost.subscribe(),
     }
 }
 

@@ -265,7 +265,7 @@ impl Cluster {
             let progress = condition.progress(view, &key, &found?.value(Some(&resource.gvk)));
             let is_outdated = progress == Progress::Met
                 && condition.depends_on_containers()
-                && caller.predates_restart(view, &key);
+                && caller.observer.predates_restart(view, &key);
             (progress != Progress::Pending && !is_outdated).then_some(progress)
         };
         let goal = if matches!(condition, Condition::Exists) {
@@ -274,14 +274,20 @@ impl Cluster {
             condition.to_string()
         };
         let start = tokio::time::Instant::now();
-        let mut waited = caller.until(timeout, |view| check(&caller, view)).await;
+        let mut waited = caller
+            .observer
+            .until(timeout, |view| check(&caller, view))
+            .await;
         // If the member stops, continue on another member of this process.
         while matches!(waited, Err(Interrupted::Stopped))
             && self.server().replica.views.has_changed().is_ok()
         {
             caller = self.caller();
             let left = timeout.saturating_sub(start.elapsed());
-            waited = caller.until(left, |view| check(&caller, view)).await;
+            waited = caller
+                .observer
+                .until(left, |view| check(&caller, view))
+                .await;
         }
         let (kind, mut message) = match waited {
             Ok(Progress::Failed(reason)) => (

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_api::resources::kind_of;
 use coracle_api::{Method, Object, ObjectKey, Request, Status, UserInfo};
-use coracle_manifest::caller::{Caller, Interrupted};
+use coracle_manifest::caller::{Interrupted, Observer};
 use coracle_member::member_set::Connector;
 use coracle_member_handle::ClusterResult;
 use coracle_os::task::on_any_executor;
@@ -35,8 +35,8 @@ impl Api {
         self.server().api.data_plane.node.clone()
     }
 
-    pub(super) fn caller(&self) -> Caller {
-        coracle_server::http::caller(&self.server(), UserInfo::admin("admin"))
+    pub(super) fn observer(&self) -> Observer {
+        coracle_server::http::observer(&self.server())
     }
 
     /// Returns a view with every acknowledged write.
@@ -94,16 +94,16 @@ impl Api {
     pub(super) async fn until<T>(
         &self,
         timeout: Duration,
-        mut look: impl FnMut(&Caller, &View) -> Option<T>,
+        mut look: impl FnMut(&Observer, &View) -> Option<T>,
     ) -> ClusterResult<Option<T>> {
         let start = Instant::now();
         loop {
-            let caller = self.caller();
-            if caller.views.has_changed().is_err() {
+            let observer = self.observer();
+            if observer.views.has_changed().is_err() {
                 return Err(stopped());
             }
             let left = timeout.saturating_sub(start.elapsed());
-            match caller.until(left, |view| look(&caller, view)).await {
+            match observer.until(left, |view| look(&observer, view)).await {
                 Ok(found) => return Ok(Some(found)),
                 Err(Interrupted::Timeout) => return Ok(None),
                 // Another member of this process may still be running.

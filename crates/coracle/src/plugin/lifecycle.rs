@@ -383,7 +383,7 @@ impl Lifecycle {
     /// Deletes the Events about obsolete objects. They would stay for an hour, and take several
     /// times the space of the plugin itself. Those of a failed rollout stay, because they explain it.
     async fn delete_events(&self, obsolete: &Obsolete) {
-        let view = self.api.caller().views.borrow().clone();
+        let view = self.api.observer().views.borrow().clone();
         let is_obsolete = |event: &&Arc<Object>| {
             let subject = event.attribute("involvedObject.uid");
             obsolete.uids.iter().any(|uid| uid.as_str() == subject)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_api::Revision;
 use coracle_api::typed::{Pod, Workload};
 use coracle_api::workload::plain_template;
-use coracle_manifest::caller::Caller;
+use coracle_manifest::caller::Observer;
 use coracle_member_handle::ClusterResult;
 use coracle_store::View;
 use serde_json::Value;
@@ -56,7 +56,7 @@ struct Assessment {
 /// Waits until pods have started, have failed, or have been stuck for too long.
 pub(super) async fn wait_for_outcome(
     api: &Api,
-    mut assess: impl FnMut(&Caller, &View) -> Progress,
+    mut assess: impl FnMut(&Observer, &View) -> Progress,
 ) -> ClusterResult<Outcome> {
     let start = Instant::now();
     let mut progress = Progress::Starting;
@@ -68,8 +68,8 @@ pub(super) async fn wait_for_outcome(
             Progress::Ended(outcome) => return Ok(outcome.clone()),
         };
         let stage = discriminant(&progress);
-        let next = api.until(patience, |caller, view| {
-            let next = assess(caller, view);
+        let next = api.until(patience, |observer, view| {
+            let next = assess(observer, view);
             (discriminant(&next) != stage).then_some(next)
         });
         progress = match (next.await?, progress) {
@@ -95,15 +95,15 @@ impl Rollout {
 
     pub(super) async fn outcome(&self, api: &Api, name: &PluginName) -> ClusterResult<Outcome> {
         let mut last = None;
-        wait_for_outcome(api, |caller, view| {
-            self.progress(caller, view, name, &mut last)
+        wait_for_outcome(api, |observer, view| {
+            self.progress(observer, view, name, &mut last)
         })
         .await
     }
 
     fn progress(
         &self,
-        caller: &Caller,
+        observer: &Observer,
         view: &View,
         name: &PluginName,
         last: &mut Option<Assessment>,
@@ -123,7 +123,7 @@ impl Rollout {
             progress: self.assess(&objects, view),
         });
         let is_complete = matches!(assessment.progress, Progress::Ended(Outcome::Complete));
-        if is_complete && caller.predates_restart(view, objects.deployment.key()) {
+        if is_complete && observer.predates_restart(view, objects.deployment.key()) {
             return Progress::Starting;
         }
         assessment.progress.clone()

@@ -37,7 +37,7 @@ impl PluginStatus {
         let deployment = objects.deployment.value(None);
         let deployment = Workload(&deployment);
         let count = |number: i64| u32::try_from(number).unwrap_or(0);
-        let ready_replicas = if api.caller().predates_restart(view, key) {
+        let ready_replicas = if api.observer().predates_restart(view, key) {
             0
         } else {
             count(deployment.status().ready_replicas())
