@@ -170,11 +170,16 @@ impl Objects {
             .map(ReplicaSet::template)
     }
 
-    /// Returns the pods of the Deployment's template that are not terminating.
-    pub(super) fn current_pods(&self) -> Vec<&Arc<Object>> {
-        let current = self.template();
-        let sets = self.sets.iter().filter(|set| set.template() == current);
-        sets.flat_map(ReplicaSet::live_pods).collect()
+    /// Returns the first fault among the pods of the Deployment's template that are not terminating.
+    pub(super) fn find_fault(
+        &self,
+        fault_of: impl Fn(&Object) -> Option<String>,
+    ) -> Option<String> {
+        self.sets.iter().find_map(|set| {
+            // Faults are rare, so decode the templates only after finding one.
+            let fault = set.live_pods().find_map(|pod| fault_of(pod))?;
+            (set.template() == self.template()).then_some(fault)
+        })
     }
 
     /// Returns whether no version has a pod or wants one.
@@ -222,8 +227,7 @@ impl Objects {
         if rejection.is_true() {
             return Some(rejection.message().to_owned());
         }
-        let mut pods = self.current_pods().into_iter();
-        pods.find_map(|pod| obstacle(pod, view))
+        self.find_fault(|pod| obstacle(pod, view))
     }
 }
 

@@ -138,11 +138,12 @@ impl Rollout {
         }
         // An older pod may have terminated only because its host restarted.
         let before = self.before.as_ref();
-        let crashed = objects
-            .current_pods()
-            .into_iter()
-            .filter(|pod| before.is_none_or(|before| !before.has_pod(pod)))
-            .find_map(|pod| crash(Pod(&pod.value(None))));
+        let crashed = objects.find_fault(|pod| {
+            if before.is_some_and(|before| before.has_pod(pod)) {
+                return None;
+            }
+            crash(Pod(&pod.value(None)))
+        });
         match crashed {
             Some(reason) => Progress::Ended(Outcome::Failed(reason)),
             None => objects

@@ -58,7 +58,7 @@ impl PluginStatus {
 /// A replica without room for an instance stays ready, so only its runtime knows.
 fn instance_shortage(api: &Api, objects: &Objects) -> Option<String> {
     let server = api.server();
-    objects.current_pods().into_iter().find_map(|pod| {
+    objects.find_fault(|pod| {
         let runtime = server.images.of_node(pod.attribute("spec.nodeName"))?;
         let library = runtime.library::<()>(pod.metadata().uid.as_ref()?, None);
         let shortage = library.ok()?.instance_shortage()?;
