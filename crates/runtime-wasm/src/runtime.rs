@@ -50,10 +50,11 @@ use crate::pod::PodWorker;
 use crate::shared::{Imports, PullRequest, Shared, disk_use};
 use crate::wasi::builtin;
 use crate::wasi::interface::Interfaces;
-use crate::wasi::offers::Calls;
 
 /// Threads for commands, connections and probes; guests have their own.
 const IO_THREADS: usize = 2;
+/// How long their blocking threads stay. With tokio's default, periodic work would keep one alive.
+const IO_KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// The blocking threads in each pool that no pod can take. They compile, and read and write the
 /// node's own files.
 const OWN_THREADS_MAX: u64 = 32;
@@ -225,11 +226,11 @@ impl WasmRuntime {
                 compiled,
                 unloaded_dir,
                 images,
-                Arc::clone(&engines),
+                engines,
                 &options,
                 &budgets,
             )),
-            slicing: slicing.clone(),
+            slicing,
             inline,
             services,
             guests,
@@ -252,12 +253,6 @@ impl WasmRuntime {
             core_dumps: core_dumps.map(Arc::new),
         });
         io.spawn(shared.compiler.unload_idle());
-        // Create the engine now, so that the first container finds it ready. A failure can be
-        // ignored here, because every container will report it. An inline runtime has no other
-        // thread to do that on, and may never need this engine.
-        if threads.is_some() {
-            io.spawn_blocking(move || drop(engines.flavor(slicing.metering(), Calls::Single)));
-        }
         Ok(Arc::new(Self {
             shared,
             pods: Pods::default(),
@@ -532,6 +527,7 @@ fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 2]
     let io = Builder::new_multi_thread()
         .worker_threads(IO_THREADS)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(IO_KEEP_ALIVE)
         .thread_name("coracle-wasm")
         .enable_all()
         .build()?;
