@@ -48,9 +48,28 @@ async fn common_objects(builder: ClusterBuilder) -> Vec<Value> {
 
 #[tokio::test]
 async fn the_prebuilt_default_objects_are_those_that_a_leader_creates() {
-    let created = common_objects(Cluster::builder()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let created = common_objects(Cluster::builder().data_dir(directory.path())).await;
+    assert_eq!(common_objects(Cluster::builder()).await, created);
     tokio::time::pause();
     assert_eq!(common_objects(virtual_cluster()).await, created);
+}
+
+#[tokio::test]
+async fn on_the_system_clock_prebuilt_objects_have_their_own_uids_and_times() {
+    let path = "/api/v1/namespaces/kube-system";
+    let first = Cluster::builder().nodes(0).start().await.unwrap();
+    first
+        .apply("{apiVersion: v1, kind: Namespace, metadata: {name: earlier}}")
+        .await
+        .unwrap();
+    let earlier = read(&first, "/api/v1/namespaces/earlier").await;
+    let second = Cluster::builder().nodes(0).start().await.unwrap();
+    let found = read(&second, path).await["metadata"].take();
+    assert_ne!(found["uid"], read(&first, path).await["metadata"]["uid"]);
+    assert!(
+        found["creationTimestamp"].as_str() >= earlier["metadata"]["creationTimestamp"].as_str()
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,7 +29,7 @@ mod statistics;
 pub mod update;
 pub mod worker;
 
-pub use bootstrap::prebuilt::{PREBUILT_AT, prebuilt_store};
+pub use bootstrap::prebuilt::{PREBUILT_AT, prebuilt_store, unique_prebuilt_store};
 pub use cluster_record::{CLUSTERS, ClusterRecord, PublicKeys};
 pub use control_plane::{
     ControlPlane, ControlPlaneOptions, Restored, SNAPSHOT_AFTER_BYTES, default_controllers,

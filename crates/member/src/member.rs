@@ -300,7 +300,7 @@ impl Process {
         Some(Arc::clone(disks.entry(id).or_default()))
     }
 
-    fn rng(&self) -> Rng {
+    pub(crate) fn rng(&self) -> Rng {
         self.rng.lock().fork()
     }
 
@@ -510,7 +510,7 @@ impl Member {
                 (Disk::None, None)
             }
         };
-        let initial = start::initial_store(&process.settings, &options);
+        let initial = start::initial_store(process, &options);
         let plane =
             ControlPlane::starting_from(initial, process.clock.now(), plane_options, restored);
         let (replica, publisher) = Replica::new(

@@ -14,7 +14,9 @@ use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, DirectoryRecord, Life, has_log};
 use coracle_engine::settings::ChangeSettings;
-use coracle_engine::{FEATURE_LEVEL, MemberRecord, PREBUILT_AT, prebuilt_store, small_members};
+use coracle_engine::{
+    FEATURE_LEVEL, MemberRecord, PREBUILT_AT, prebuilt_store, small_members, unique_prebuilt_store,
+};
 use coracle_member_handle::clock::Clock;
 use coracle_member_handle::member_file::MemberFile;
 use coracle_member_handle::{Error, ErrorKind};
@@ -265,11 +267,22 @@ async fn start_members(
     Ok(cluster)
 }
 
-/// Returns the state that precedes the log. Only a cluster under virtual time has one, because it
-/// has no member in another process and no log that another version could read.
-pub(crate) fn initial_store(options: &ClusterConfig, server: &ServerOptions) -> Option<Store> {
+/// Returns the state that precedes the log. A cluster has one only if it has no member in another
+/// process, and no log that another version could read.
+pub(crate) fn initial_store(process: &Process, server: &ServerOptions) -> Option<Store> {
+    let options = &process.settings;
     let has_defaults = options.stand_in.is_none() && options.level() == FEATURE_LEVEL;
-    (options.clock == ClusterClock::Virtual && has_defaults).then(|| prebuilt_store(server))
+    if !has_defaults || options.data_dir.is_some() || options.listen.is_some() {
+        return None;
+    }
+    if options.clock == ClusterClock::Virtual {
+        return Some(prebuilt_store(server));
+    }
+    // Several members would each get different UIDs.
+    let now = process.clock.now().wall;
+    process
+        .is_single()
+        .then(|| unique_prebuilt_store(server, now, &mut process.rng()))
 }
 
 /// Starts each member's control loop. On failure, `members` holds those that are already running.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use coracle_api::resources::CONFIG_MAPS;
 use coracle_api::{GroupResource, ObjectKey};
 use coracle_apiserver::ServerOptions;
-use coracle_base::Timestamp;
+use coracle_base::{Rng, Timestamp};
 use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 use serde_json::Value;
 
@@ -24,18 +24,35 @@ pub const PREBUILT_AT: Timestamp = Timestamp::from_secs(1_767_225_600);
 const CA: &str = r#""$CA""#;
 const FRONT_PROXY_CA: &str = r#""$FRONT_PROXY_CA""#;
 
-static TABLE: LazyLock<Table> = LazyLock::new(|| Table::parse(include_str!("prebuilt.tsv")));
+/// What precedes an object's UID. No object refers to another's.
+const UID_KEY: &str = r#""uid":""#;
+
+static TEXT: &str = include_str!("prebuilt.tsv");
+static TABLE: LazyLock<Table> = LazyLock::new(|| Table::parse(TEXT));
 
 /// Returns a state for [`crate::ControlPlane::starting_from`], with this server's certificates.
 pub fn prebuilt_store(options: &ServerOptions) -> Store {
-    let ca = Value::from(options.ca_certificate.as_str()).to_string();
-    let front_proxy_ca = Value::from(options.front_proxy_ca_certificate.as_str()).to_string();
-    let transactions = TABLE.config_maps.iter().map(|row| {
-        let body = row.body.replace(FRONT_PROXY_CA, &front_proxy_ca);
-        row.transaction(body.replace(CA, &ca).into())
-    });
+    let rows = TABLE.config_maps.iter();
+    let transactions = rows.map(|row| row.transaction(row.body_for(options).into()));
     let mut store = TABLE.common.fork();
-    apply(&mut store, transactions.collect());
+    apply(&mut store, PREBUILT_AT, transactions.collect());
+    store
+}
+
+/// Like [`prebuilt_store`], but the objects are created at `now`, and have UIDs of their own. Tools
+/// identify a cluster by the UID of `kube-system`.
+pub fn unique_prebuilt_store(options: &ServerOptions, now: Timestamp, rng: &mut Rng) -> Store {
+    let recorded_time = PREBUILT_AT.rfc3339();
+    let time = now.rfc3339();
+    let transactions = TEXT.lines().map(Row::parse).map(|row| {
+        let mut body = row.body_for(options).replace(&recorded_time, &time);
+        let uid = rng.uuid();
+        let start = body.find(UID_KEY).expect("an object has a UID") + UID_KEY.len();
+        body.replace_range(start..start + uid.len(), &uid);
+        row.transaction(body.into())
+    });
+    let mut store = Store::new(StoreOptions::default());
+    apply(&mut store, now, transactions.collect());
     store
 }
 
@@ -58,7 +75,7 @@ impl Table {
             }
         }
         let mut common = Store::new(StoreOptions::default());
-        apply(&mut common, transactions);
+        apply(&mut common, PREBUILT_AT, transactions);
         Self {
             common,
             config_maps,
@@ -86,6 +103,17 @@ impl Row {
         }
     }
 
+    /// Returns the body with this server's certificates.
+    fn body_for(&self, options: &ServerOptions) -> String {
+        if self.key.resource != CONFIG_MAPS {
+            return self.body.to_owned();
+        }
+        let ca = Value::from(options.ca_certificate.as_str()).to_string();
+        let front_proxy_ca = Value::from(options.front_proxy_ca_certificate.as_str()).to_string();
+        let body = self.body.replace(FRONT_PROXY_CA, &front_proxy_ca);
+        body.replace(CA, &ca)
+    }
+
     fn transaction(&self, body: Bytes) -> Transaction {
         let put = Write::Put {
             key: self.key.clone(),
@@ -100,11 +128,8 @@ impl Row {
     }
 }
 
-fn apply(store: &mut Store, transactions: Vec<Transaction>) {
-    let entry = Entry {
-        time: PREBUILT_AT,
-        transactions,
-    };
+fn apply(store: &mut Store, time: Timestamp, transactions: Vec<Transaction>) {
+    let entry = Entry { time, transactions };
     for result in store.apply(0, &entry) {
         result.expect("a store has accepted this transaction before");
     }
