@@ -2,7 +2,7 @@
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::SECRETS;
-use coracle_swarm::{Class, MemberId, Outcome, Side, TestCluster, Wants};
+use coracle_swarm::{Class, MemberId, Outcome, Script, Side, TestCluster, Wants};
 
 use crate::{mins, ready_pods, secs};
 
@@ -71,6 +71,29 @@ fn a_survivor_keeps_the_worker_and_replaces_the_pods_of_the_lost_members() {
     c.power_on(survivor);
     expect_pods_on(&mut c, &["member-2", "worker-4"]);
     assert_eq!(c.upstream_of(worker), Some(survivor));
+}
+
+#[test]
+fn a_worker_reports_a_status_again_that_a_recovery_has_lost() {
+    let (mut c, _) = cluster_with_a_worker();
+    let has_succeeded =
+        |c: &TestCluster| c.get("pod/job").unwrap()["status"]["phase"] == "Succeeded";
+    c.script("ends", Script::exits(secs(10), 0));
+    c.apply("pod/job image=ends restartPolicy=Never nodeName=worker-4");
+    c.run_until_members_agree();
+    let survivor = MemberId(2);
+    c.power_off(survivor);
+    c.run_until_within(mins(1), has_succeeded);
+    // The worker receives the acknowledgment.
+    c.run_for(secs(1));
+
+    c.power_off(MemberId(1));
+    c.power_off(MemberId(3));
+    c.recover(survivor);
+    c.power_on(survivor);
+    c.run_until_members_agree();
+    assert!(!has_succeeded(&c));
+    c.run_until_within(mins(2), has_succeeded);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The guarantees of a multi-member cluster, even when some members are down.
 
+use std::time::Duration;
+
 use coracle_api::{Method, Request, UserInfo};
 use coracle_swarm::Side::{All, One};
 use coracle_swarm::{
@@ -70,6 +72,36 @@ fn a_member_without_the_majority_answers_no_read() {
     c.heal();
     c.run_until_members_agree();
     assert_eq!(c.read(alone, "a"), Some(2));
+}
+
+#[test]
+fn a_read_that_overtakes_the_first_read_of_a_starting_member_sees_the_state() {
+    let mut c = TestCluster::members(3).build();
+    put(&mut c, "a", 1);
+    c.set_network(NetworkConditions {
+        delay: Duration::from_millis(40),
+        ..NetworkConditions::default()
+    });
+    // The member's own read expires after ten seconds, and is then repeated behind the client's.
+    for stall in (9_800..10_000).step_by(20).map(Duration::from_millis) {
+        let member = c.who(Who::Follower);
+        c.crash(member);
+        c.restart(member);
+        c.advance(Duration::from_millis(1));
+        c.pause(member, stall);
+        c.advance(stall);
+        assert_eq!(c.read(member, "a"), Some(1), "after {stall:?}");
+    }
+}
+
+#[test]
+fn the_test_client_repeats_an_apply_that_got_no_answer() {
+    let mut c = TestCluster::members(3).build();
+    c.pause(MemberId(1), secs(15));
+    c.apply("configmap/a data.key=value");
+    let mut records = c.history().records().iter();
+    assert!(records.any(|record| record.outcome == Outcome::Unknown));
+    assert!(c.get("configmap/a").is_some());
 }
 
 #[test]
@@ -337,7 +369,7 @@ fn lost_duplicated_and_delayed_messages_only_cost_time() {
     c.set_network(NetworkConditions {
         loss: 100,
         duplicates: 200,
-        delay: std::time::Duration::from_millis(40),
+        delay: Duration::from_millis(40),
     });
     let mut acknowledged = 0;
     for value in 1..=40 {
@@ -396,7 +428,7 @@ fn equal_seeds_give_equal_runs_with_several_members() {
         c.set_network(NetworkConditions {
             loss: 20,
             duplicates: 20,
-            delay: std::time::Duration::from_millis(10),
+            delay: Duration::from_millis(10),
         });
         let leader = c.who(Who::Leader);
         // The simulated network may lose a forwarded write, and members never resend one.

@@ -288,6 +288,15 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_snapshot_stays_beside_two_later_ones() {
+        let mut disk = Disk::new(LATENCY, None);
+        for index in [20, 30, 10] {
+            disk.keep_snapshot(index, Vec::new());
+        }
+        assert!(disk.snapshot(10).is_some());
+    }
+
+    #[test]
     fn rewritten_entries_replace_the_old_ones() {
         let mut disk = Disk::new(LATENCY, None);
         for index in [1, 2, 3, 2] {

@@ -147,3 +147,29 @@ fn hash_of(change: &Change) -> Hash {
     }
     hash.finalize().into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_may_use_a_term_again_only_if_it_reached_neither_its_disk_nor_another_member() {
+        let entry = |data: &'static str| LogEntry {
+            index: 5,
+            term: 2,
+            data: data.into(),
+            ..LogEntry::default()
+        };
+        let may_use_again = |appenders: &[u64], durable_term| {
+            let mut agreement = Agreement::default();
+            for id in appenders {
+                assert!(agreement.appended(MemberId(*id), &[entry("old")]).is_ok());
+            }
+            agreement.started(MemberId(1), durable_term);
+            agreement.appended(MemberId(1), &[entry("new")]).is_ok()
+        };
+        assert!(may_use_again(&[1], 1));
+        assert!(!may_use_again(&[1], 2));
+        assert!(!may_use_again(&[1, 2], 1));
+    }
+}

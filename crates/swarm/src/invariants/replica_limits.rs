@@ -104,3 +104,23 @@ pub(super) fn is_active(pod: &Object) -> bool {
     let has_terminated = coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"));
     pod.key().resource == PODS && pod.metadata().deletion_timestamp.is_none() && !has_terminated
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::TestCluster;
+
+    #[test]
+    fn a_replica_set_may_grow_by_a_change_that_the_check_has_not_seen() {
+        let mut c = TestCluster::members(1).build();
+        c.apply("replicaset/web replicas=1");
+        let mut limits = ReplicaLimits::default();
+        let set = c.view().list(&REPLICA_SETS, None).next().unwrap();
+        limits.note(Instant::ZERO, set);
+
+        c.apply("replicaset/web replicas=2");
+        c.run_until(|c| c.list("pods").len() == 2);
+        let pod = c.view().list(&PODS, None).next().unwrap();
+        assert!(limits.check(Instant::ZERO, c.view(), pod).is_ok());
+    }
+}

@@ -170,3 +170,35 @@ fn share(value: &Value, of: u64, divide: impl Fn(u64, u64) -> u64) -> u64 {
         |percent| divide(percent * of, 100),
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Propagation, TestCluster};
+
+    #[test]
+    fn a_pod_that_is_lost_twice_does_not_count_against_its_rollout() {
+        // The order of the two pods' UIDs must not matter.
+        for deleted in 0..2 {
+            let mut c = TestCluster::members(1).nodes(1).build();
+            c.apply("deployment/web replicas=2 maxUnavailable=0");
+            c.run_until_converged();
+            c.begin_rollout_checks();
+            c.kill_node("node-1");
+
+            // One pod recovers, and the replacement of the other finds no node.
+            c.apply("node/node-1 spec.unschedulable=true");
+            let pod = c.view().list(&PODS, None).nth(deleted).unwrap();
+            let pod = format!("pod/{}", pod.key().name);
+            c.delete(&pod, Propagation::Background);
+            c.advance(2 * IN_FLIGHT_GRACE);
+            c.restart_node("node-1");
+            c.advance(Duration::from_mins(1));
+            assert_eq!(c.running_containers("node-1"), 1);
+
+            c.kill_node("node-1");
+            // Any change of the Deployment runs the check.
+            c.apply("deployment/web revisionHistoryLimit=5");
+        }
+    }
+}

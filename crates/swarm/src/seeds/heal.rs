@@ -278,3 +278,19 @@ impl Run<'_> {
         );
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::seeds::Plan;
+
+    #[test]
+    fn a_member_may_be_removed_before_it_has_received_anything() {
+        let plan = Plan::steady(1);
+        let mut run = Run::begin(&plan);
+        let new = run.c.start_joining();
+        run.removed.push(new);
+        run.repeat_membership_requests();
+        assert!(!run.c.running_members().contains(&new));
+    }
+}
