@@ -34,7 +34,7 @@ const PATCH_WINDOW: Duration = Duration::from_mins(55);
 const COMBINED: &str = "(combined from similar events): ";
 
 /// The type of an Event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EventType {
     /// An expected occurrence.
     Normal,

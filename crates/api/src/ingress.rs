@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use coracle_base::{Collect as _, OrderBy as _};
 use serde::Deserialize;
 
 use crate::Object;
@@ -99,7 +100,7 @@ impl Hosts {
             .collect();
         // The oldest Ingress wins a host. The key breaks ties, so the result does not depend on the
         // input order.
-        served.sort_by_key(|object| (object.metadata().creation_timestamp, object.key()));
+        served.order_by_key(|object| (object.metadata().creation_timestamp, object.key()));
         served.retain(|object| {
             let Some(claim) = decode(object).filter(|claim| hosts.serves(claim)) else {
                 return false;
@@ -127,7 +128,7 @@ impl Hosts {
         rules
             .filter_map(|rule| rule.host.as_deref())
             .filter(|host| !host.is_empty())
-            .collect()
+            .collect_set()
     }
 
     /// Returns the namespace that owns a lowercase host, by exact name or else through a wildcard.

@@ -6,8 +6,9 @@
 //! `registry/metrics.tsv` are never stored.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
+
+use coracle_base::{Collect as _, OrderBy as _};
 
 use crate::schema::{Schema, TypeId};
 use crate::{GroupResource, GroupVersion, Gvk, Object};
@@ -148,10 +149,10 @@ impl Registry {
         let mut by_path: Vec<usize> = (0..resources.len()).collect();
         let mut by_group_resource = by_path.clone();
         let mut by_gvk = by_path.clone();
-        by_path.sort_by_key(|&index| path_of(&resources[index]));
+        by_path.order_by_key(|&index| path_of(&resources[index]));
         // The sort is stable, so the storage version stays first among equal keys.
-        by_group_resource.sort_by_key(|&index| &resources[index].group_resource);
-        by_gvk.sort_by_key(|&index| kind_of(&resources[index]));
+        by_group_resource.order_by_key(|&index| &resources[index].group_resource);
+        by_gvk.order_by_key(|&index| kind_of(&resources[index]));
         Self {
             schema,
             tables: Arc::new(Tables {
@@ -176,7 +177,7 @@ impl Registry {
     /// Replaces all CRDs. An unchanged CRD keeps its compiled form.
     pub fn replace_crds(&mut self, objects: &mut dyn Iterator<Item = &Arc<Object>>) {
         let mut crds: Vec<_> = objects.filter_map(|object| self.read(object)).collect();
-        crds.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
+        crds.order_by(|a, b| a.sort_key().cmp(&b.sort_key()));
         self.crds = Arc::new(crds);
     }
 
@@ -284,12 +285,12 @@ impl Registry {
 
     /// The served versions of a group, the preferred one first.
     pub fn versions_of(&self, group: &str) -> Vec<&GroupVersion> {
-        let versions: BTreeSet<_> = self
+        let versions = self
             .resources_of(group)
             .map(|resource| &resource.gvk.group_version)
-            .collect();
+            .collect_set();
         let mut versions = Vec::from_iter(versions);
-        versions.sort_by_key(|one| version_priority(&one.version));
+        versions.order_by_key(|one| version_priority(&one.version));
         versions
     }
 

@@ -8,6 +8,7 @@ pub mod kept;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coracle_base::OrderBy as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -375,7 +376,7 @@ pub fn offers(
             && PersistentVolume(volume).mismatch(claim).is_none()
     };
     let mut found: Vec<Decoded> = free.filter(serves).collect();
-    found.sort_by_cached_key(|(_, volume)| {
+    found.order_by_key(|(_, volume)| {
         let volume = PersistentVolume(volume);
         (volume.spec().access_modes().len(), volume.capacity())
     });

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, NODES};
 use coracle_api::{Object, ObjectKey, Resource, Revision};
-use coracle_base::{Instant, Now};
+use coracle_base::{Collect as _, Instant, Now};
 use coracle_kind_rules::rules::Rules;
 use coracle_store::{Change, View};
 
@@ -166,7 +166,7 @@ impl Watcher {
             .into_iter();
         all.filter(|lease| self.takes(lease))
             .map(|lease| (lease.key().clone(), lease))
-            .collect()
+            .collect_map()
     }
 
     fn emit_leases(&mut self, view: &View, now: Now, output: &mut Output) {

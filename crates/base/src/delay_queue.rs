@@ -1,27 +1,28 @@
 //! Timers as plain data: a queue of keys with deadlines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::hash::Hash;
 
-use crate::Instant;
+use crate::{Instant, LookupMap};
 
 /// Keys and the instants at which they are due. Each key has at most one deadline, and ties are
 /// broken by key order.
 #[derive(Clone, Debug)]
 pub struct DelayQueue<K> {
     by_instant: BTreeSet<(Instant, K)>,
-    by_key: BTreeMap<K, Instant>,
+    by_key: LookupMap<K, Instant>,
 }
 
 impl<K> Default for DelayQueue<K> {
     fn default() -> Self {
         Self {
             by_instant: BTreeSet::new(),
-            by_key: BTreeMap::new(),
+            by_key: LookupMap::default(),
         }
     }
 }
 
-impl<K: Ord + Clone> DelayQueue<K> {
+impl<K: Ord + Hash + Clone> DelayQueue<K> {
     /// Makes `key` due at `instant`, replacing any previous deadline.
     pub fn set(&mut self, key: K, instant: Instant) {
         self.remove(&key);

@@ -1,10 +1,11 @@
 //! Basic types that every other crate shares: time as a value, seeded randomness, backoff, token
-//! buckets, timers and the binary encoding.
+//! buckets, timers, collections and the binary encoding.
 //!
-//! This crate never reads a clock, a file, a socket or the operating system's random number
-//! generator. A [`Now`] is always passed in, and an [`Rng`] always has a seed.
+//! No result of this crate depends on a clock, a file, a socket or the operating system's random
+//! number generator. A [`Now`] is always passed in, and an [`Rng`] always has a seed.
 
 mod backoff;
+mod collections;
 mod delay_queue;
 mod panic;
 mod rng;
@@ -13,6 +14,7 @@ mod token_bucket;
 pub mod wire;
 
 pub use backoff::Backoff;
+pub use collections::{Collect, LookupMap, OrderBy};
 pub use delay_queue::DelayQueue;
 pub use panic::{Panic, caught};
 pub use rng::Rng;

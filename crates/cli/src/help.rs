@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use clap::builder::Styles;
 use clap::{Command, CommandFactory as _};
+use coracle_base::OrderBy as _;
 
 use crate::args::Args;
 
@@ -207,7 +208,7 @@ pub(crate) fn command() -> Command {
                 names.is_empty() || position(command).is_some()
             })
             .collect();
-        group.sort_by_key(|command| position(command));
+        group.order_by_key(|command| position(command));
         groups.push_str(&heading(title));
         for command in group {
             let about = command.get_about().cloned().unwrap_or_default();

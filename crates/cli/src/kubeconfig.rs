@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_api::codec::yaml;
+use coracle_base::OrderBy as _;
 use coracle_disk::NewFile;
 use coracle_os::process::is_running;
 use serde::{Deserialize, Serialize};
@@ -574,7 +575,7 @@ pub(crate) fn contexts(path: &Path) -> Result<Vec<Context>> {
         .into_iter()
         .filter(is_ours)
         .collect();
-    ours.sort_by_key(|name| (*name != current, *name != CONTEXT));
+    ours.order_by_key(|name| (*name != current, *name != CONTEXT));
     let context = |name: &str| {
         let owner = owner_of(&config, name);
         let process = process_of(&config, name);

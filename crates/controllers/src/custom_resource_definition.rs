@@ -12,7 +12,7 @@ use coracle_api::registry::Crd;
 use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_api::typed::ObjectMeta;
 use coracle_api::{Fields, Object, ObjectKey};
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -60,7 +60,7 @@ impl Controller for CrdNamingController {
                 group
                     .iter()
                     .flat_map(|other| names_in(&other.status["acceptedNames"]))
-                    .collect()
+                    .collect_set()
             };
             accept(crd, taken.get_or_insert_with(all), context.now.wall)
         });
@@ -132,7 +132,7 @@ fn approval(crd: &Crd) -> Option<(&'static str, &'static str, String)> {
 fn accept<'a>(crd: &'a Crd, taken: &mut BTreeSet<Name<'a>>, now: Timestamp) -> Option<Action> {
     let desired = &crd.names;
     let before = &crd.status["acceptedNames"];
-    let mut own: BTreeSet<Name<'_>> = names_in(before).collect();
+    let mut own: BTreeSet<Name<'_>> = names_in(before).collect_set();
     let mut accepted = json!({"categories": desired["categories"]});
     let mut conflict = None;
     for (field, reason) in NAMES {

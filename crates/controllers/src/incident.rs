@@ -16,7 +16,7 @@ use coracle_api::events::incident::{self, is_incident};
 use coracle_api::resources::{EVENTS, NAMESPACES, PODS};
 use coracle_api::typed::Event;
 use coracle_api::{Fields, Object, ObjectKey, Uid};
-use coracle_base::Timestamp;
+use coracle_base::{LookupMap, OrderBy as _, Timestamp};
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ const COUNTED: &str = "coracle.dev/occurrence";
 #[derive(Debug, Default)]
 pub(crate) struct IncidentController {
     /// The last states of deleted pods. A failover deletes a pod right after it has marked it.
-    deleted: BTreeMap<ObjectKey, Object>,
+    deleted: LookupMap<ObjectKey, Object>,
 }
 
 impl Controller for IncidentController {
@@ -223,7 +223,7 @@ fn prune(view: &View, namespace: &str) -> Vec<Action> {
     if events.len() <= PER_WORKLOAD_MAX {
         return Vec::new();
     }
-    events.sort_by_cached_key(|event| {
+    events.order_by_key(|event| {
         let value = event.fields(RANK);
         // A node's restart gives each of its containers an incident, which would hide the crashes.
         let is_routine = Event(&value).reason() == incident::NODE_RESTARTED;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use coracle_api::resources::EVENTS;
 use coracle_api::{GroupResource, Object, ObjectKey, Response};
-use coracle_base::{Backoff, Instant, Now, Panic, caught};
+use coracle_base::{Backoff, Instant, LookupMap, Now, Panic, caught};
 use coracle_store::{Change, Sweep, View};
 
 use crate::controller::OnUpdate;
@@ -69,11 +69,11 @@ pub struct Manager {
     sweep: Sweep,
     pods: PodIndex,
     queue: Queue,
-    in_flight: BTreeMap<WorkId, InFlight>,
+    in_flight: LookupMap<WorkId, InFlight>,
     /// The keys with unfinished actions, and whether each has changed in the meantime.
-    busy: BTreeMap<Slot, bool>,
+    busy: LookupMap<Slot, bool>,
     /// The rejected writes of each key, kept until the key has nothing left to do.
-    refusals: BTreeMap<Slot, Refusals>,
+    refusals: LookupMap<Slot, Refusals>,
     /// Persistent rejections, which [`Self::next`] turns into Events.
     unreported: Vec<(Slot, Failure)>,
     next_id: u64,
@@ -107,9 +107,9 @@ impl Manager {
             sweep: Sweep::default(),
             pods: PodIndex::default(),
             queue: Queue::default(),
-            in_flight: BTreeMap::new(),
-            busy: BTreeMap::new(),
-            refusals: BTreeMap::new(),
+            in_flight: LookupMap::default(),
+            busy: LookupMap::default(),
+            refusals: LookupMap::default(),
             unreported: Vec::new(),
             next_id: 0,
             undelivered: Queue::default(),

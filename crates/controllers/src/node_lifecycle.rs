@@ -18,7 +18,7 @@ use coracle_api::well_known::{ARCH_LABEL, BETA_ARCH_LABEL, BETA_OS_LABEL, OS_LAB
 use coracle_api::workload::taint::MEMORY_PRESSURE;
 use coracle_api::workload::taint::{NOT_READY, Taint, UNREACHABLE, UNSCHEDULABLE};
 use coracle_api::{Fields, Object, ObjectKey, Revision, Uid};
-use coracle_base::{Instant, Now};
+use coracle_base::{Instant, LookupMap, Now};
 use coracle_store::{Change, View};
 use serde_json::{Value, json};
 
@@ -72,13 +72,13 @@ pub(crate) struct NodeLifecycleController {
     /// Each node's Ready condition at the last reconcile.
     ready: BTreeMap<String, String>,
     /// The revision at which each node was ready and needed no action.
-    healthy: BTreeMap<Arc<str>, Revision>,
+    healthy: LookupMap<Arc<str>, Revision>,
     /// Nodes whose registration was reported.
-    registered: BTreeMap<String, Option<Uid>>,
+    registered: LookupMap<String, Option<Uid>>,
     /// When the next node may be evicted.
     next_eviction: Instant,
     /// When each node should next be checked for missed heartbeats.
-    due: BTreeMap<Arc<str>, Instant>,
+    due: LookupMap<Arc<str>, Instant>,
     /// The nodes that are not ready or are unreachable, as of `cursor`.
     unhealthy: BTreeSet<Arc<str>>,
     cursor: Cursor,

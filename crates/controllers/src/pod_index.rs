@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use coracle_api::resources::PODS;
 use coracle_api::{LabelSelector, Object, ObjectKey, Uid};
-use coracle_base::Timestamp;
+use coracle_base::{OrderBy as _, Timestamp};
 use coracle_store::{NameKey, Sweep, View};
 
 use crate::cursor::Cursor;
@@ -199,7 +199,7 @@ pub(crate) fn members<'a>(
         .into_iter()
         .flat_map(|(_, cohort)| &cohort.pods)
         .collect();
-    pods.sort_by_key(|(name, _)| *name);
+    pods.order_by_key(|(name, _)| *name);
     pods.into_iter().map(|(_, entry)| entry.clone()).collect()
 }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use coracle_api::ObjectKey;
-use coracle_base::{Backoff, DelayQueue, Instant};
+use coracle_base::{Backoff, DelayQueue, Instant, LookupMap};
 
 /// The maximum number of one controller's keys in the shared queue. Deleting an owner queues all
 /// its pods, which must not delay other controllers.
@@ -30,7 +30,7 @@ pub struct Queue {
     resting: DelayQueue<Slot>,
     /// The slots that were added while paused.
     woken: BTreeSet<Slot>,
-    backoffs: BTreeMap<Slot, Backoff>,
+    backoffs: LookupMap<Slot, Backoff>,
 }
 
 /// One controller's share of the slots that are due.

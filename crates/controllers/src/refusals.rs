@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::resources::PODS;
 use coracle_api::{Object, ObjectKey, Reason, Status};
+use coracle_base::OrderBy as _;
 use coracle_store::View;
 
 use crate::manager::ACTIONS_MAX;
@@ -132,7 +133,7 @@ impl Refusals {
                 None => picked.push(item),
             }
         }
-        refused.sort_by_key(|(round, _)| *round);
+        refused.order_by_key(|(round, _)| *round);
         let remaining = most - picked.len();
         picked.extend(refused.into_iter().take(remaining).map(|(_, item)| item));
         picked

@@ -16,7 +16,7 @@ use std::time::Duration;
 use coracle_api::resources::{POD, PODS, STATEFUL_SET};
 use coracle_api::typed::{Workload, seconds};
 use coracle_api::{GroupResource, Gvk, LabelSelector, Metadata, Object, ObjectKey};
-use coracle_base::Rng;
+use coracle_base::{OrderBy as _, Rng};
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -151,7 +151,7 @@ impl Owner<'_> {
                     .filter(|entry| !entry.is_terminating() && may_adopt(entry)),
             );
         }
-        pods.sort_by(|a, b| a.object.key().name.cmp(&b.object.key().name));
+        pods.order_by(|a, b| a.object.key().name.cmp(&b.object.key().name));
         // Return one more action than the manager takes, so that it reconciles the key again.
         pods.iter()
             .take(ACTIONS_MAX + 1)

@@ -4,7 +4,6 @@
 mod propose;
 mod trim;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use bytes::Bytes;
 use coracle_api::Revision;
 use coracle_api::cluster::settings::{ClusterSettings, SettingsObject};
 use coracle_apiserver::ServerOptions;
-use coracle_base::{Instant, Now, Rng, Timestamp};
+use coracle_base::{Instant, LookupMap, Now, Rng, Timestamp};
 use coracle_controllers::{Controller, Manager};
 use coracle_raft as raft;
 use coracle_store::{Entry, Store, StoreOptions, View};
@@ -108,7 +107,7 @@ pub struct ControlPlane {
     /// The transactions that wait to be proposed or forwarded.
     pending: Queue,
     reserve: Reserve,
-    batches: BTreeMap<raft::ProposalId, Batch>,
+    batches: LookupMap<raft::ProposalId, Batch>,
     next_batch: u64,
     forwards: Forwards,
     accepted: Accepted,
@@ -195,7 +194,7 @@ impl ControlPlane {
             next_action: 0,
             pending: Queue::default(),
             reserve: Reserve::INTACT,
-            batches: BTreeMap::new(),
+            batches: LookupMap::default(),
             next_batch: 0,
             forwards,
             accepted: Accepted::default(),

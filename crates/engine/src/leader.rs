@@ -16,7 +16,7 @@ use coracle_api::registry::Registry;
 use coracle_api::resources::EVENTS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Revision, Status, UserInfo};
 use coracle_apiserver::ServerOptions;
-use coracle_base::{Instant, Now, Rng, TokenBucket};
+use coracle_base::{Instant, LookupMap, Now, Rng, TokenBucket};
 use coracle_controllers::{
     Action, ActionResult, EventRecord, EventWrite, Execution, Failure, Manager, Patch, Verb, WorkId,
 };
@@ -124,7 +124,7 @@ pub(crate) struct Leader {
     options: Arc<ServerOptions>,
     /// The feature level whose default objects this leader has created.
     feature_level: u32,
-    batches: BTreeMap<u64, ActionBatch>,
+    batches: LookupMap<u64, ActionBatch>,
     /// The requests in flight and their deadlines. IDs increase, so the oldest comes first.
     awaited: BTreeMap<ActionId, (Instant, Awaited)>,
     /// The scheduler's decisions that the API server rejected, until the next step reports them.
@@ -160,7 +160,7 @@ impl Leader {
             registry_at: view.revision(),
             options,
             feature_level: 0,
-            batches: BTreeMap::new(),
+            batches: LookupMap::default(),
             awaited: BTreeMap::new(),
             refused: Vec::new(),
             next_batch: 0,

@@ -8,6 +8,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
+use coracle_base::OrderBy as _;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 
@@ -73,7 +74,7 @@ pub(crate) fn digest_of_tree(top: &Path) -> std::io::Result<String> {
         let mut entries =
             fs::read_dir(top.join(&directory))?.collect::<std::io::Result<Vec<_>>>()?;
         // The order of `read_dir` is unspecified, and the digest must not depend on it.
-        entries.sort_by_cached_key(fs::DirEntry::file_name);
+        entries.order_by_key(fs::DirEntry::file_name);
         for entry in entries {
             let path = directory.join(entry.file_name());
             let kind = entry.file_type()?;

@@ -13,7 +13,7 @@ use std::{fmt, fs};
 
 use bytes::Bytes;
 use coracle_api::cluster::images::IMAGES_MAX;
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use coracle_disk::{DataDirectory, SEALED_IMAGES};
 use coracle_runtime::{ImageAccess, Login, canonical_image_name, image_id};
 use parking_lot::Mutex;
@@ -467,7 +467,7 @@ impl ImageStore {
             .index
             .iter()
             .filter_map(|(name, image)| Some((name.clone(), image.import_time()?)))
-            .collect()
+            .collect_map()
     }
 
     /// Returns when the imported image with this canonical name was stored, if there is one.

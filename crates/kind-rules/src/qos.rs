@@ -8,6 +8,7 @@ use coracle_api::Quantity;
 use coracle_api::json::{entries, items};
 use coracle_api::workload::pod;
 use coracle_api::workload::pod::Amounts;
+use coracle_base::Collect as _;
 use serde_json::Value;
 
 use crate::validation::resources::{quantity, quantity_text};
@@ -70,7 +71,7 @@ pub(crate) fn requested_by_containers(spec: &Value) -> BTreeMap<String, Value> {
     total
         .into_iter()
         .map(|(name, amount)| (name.clone(), written(&name, amount).into()))
-        .collect()
+        .collect_map()
 }
 
 fn has_any(resources: &Value) -> bool {

@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 
 use coracle_api::json::{entries, items, text};
-use coracle_base::{Now, Timestamp, human_duration};
+use coracle_base::{Now, OrderBy as _, Timestamp, human_duration};
 use serde_json::Value;
 
 use crate::descriptions;
@@ -127,7 +127,7 @@ pub(crate) fn selector(selector: &Value) -> String {
     match coracle_api::LabelSelector::from_value(selector) {
         Ok(selector) => {
             let mut selector = selector;
-            selector.requirements.sort_by(|a, b| a.key.cmp(&b.key));
+            selector.requirements.order_by(|a, b| a.key.cmp(&b.key));
             selector.to_string()
         }
         Err(_) => "<invalid>".into(),

@@ -1,6 +1,7 @@
 //! The state of one object during a call, from the dry run to the end of the wait.
 
 use coracle_api::{ObjectKey, Revision};
+use coracle_base::OrderBy as _;
 use serde_json::Value;
 
 use super::Entry;
@@ -149,7 +150,7 @@ impl<'a> Item<'a> {
 /// Sorts namespaces first and CRDs second, because other objects need them. Deletions take the
 /// reverse order.
 pub(super) fn sort(items: &mut [Item<'_>]) {
-    items.sort_by_key(|item| (!item.entry.is_namespace(), item.entry.defines.is_none()));
+    items.order_by_key(|item| (!item.entry.is_namespace(), item.entry.defines.is_none()));
     if items
         .first()
         .is_some_and(|item| item.action != Action::Apply)

@@ -8,6 +8,7 @@ use coracle_api::codec::percent;
 use coracle_api::json::{self, text};
 use coracle_api::manifest::{ASSUME_NAMESPACE, REPLACE_KUBECTL, REPORT_STAGE, Stage};
 use coracle_api::{ObjectKey, Revision, Status};
+use coracle_base::Collect as _;
 use coracle_store::View;
 use http::Method;
 use serde_json::{Value, json};
@@ -388,7 +389,7 @@ fn superseded(items: &[Item<'_>], options: &ApplyOptions) -> Vec<bool> {
         .iter()
         .map(|item| Identity::new(item.entry, options.namespace_of(item.entry)))
         .collect();
-    let last: BTreeMap<&Identity<'_>, usize> = identities.iter().zip(0..).collect();
+    let last: BTreeMap<&Identity<'_>, usize> = identities.iter().zip(0..).collect_map();
     identities
         .iter()
         .enumerate()

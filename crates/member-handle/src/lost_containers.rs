@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use coracle_api::typed::Pod;
 use coracle_api::{Fields, Object, Uid};
+use coracle_base::LookupMap;
 
 const NODE_NAME: &str = "spec.nodeName";
 const STATUS: Fields = Fields::Only(&[("status", Fields::All)]);
@@ -24,7 +25,7 @@ pub struct LostContainer {
 /// What each real node of this process has lost.
 #[derive(Debug, Default)]
 pub struct LostContainers {
-    nodes: BTreeMap<String, Losses>,
+    nodes: LookupMap<String, Losses>,
 }
 
 #[derive(Debug)]

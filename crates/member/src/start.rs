@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_api::ObjectKey;
 use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, NAMESPACES, NODES, SERVICES};
 use coracle_apiserver::ServerOptions;
-use coracle_base::Rng;
+use coracle_base::{Collect as _, Rng};
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls::random_token;
@@ -151,7 +151,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
         let addresses = listeners
             .iter()
             .map(|(id, (_, address))| (*id, *address))
-            .collect();
+            .collect_map();
         #[cfg(all(feature = "daemon", target_os = "linux"))]
         let privileged = {
             #[cfg(feature = "docker")]

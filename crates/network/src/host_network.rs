@@ -21,6 +21,7 @@ use std::time::Duration;
 use coracle_api::cluster::overflow;
 use coracle_api::resources::{NODES, SERVICES};
 use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
+use coracle_base::Collect as _;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
@@ -473,7 +474,7 @@ fn datagrams(plane: &DataPlane, view: &View) -> BTreeSet<(Ipv4Addr, u16)> {
     let mut all: BTreeSet<(Ipv4Addr, u16)> = bridges(view, &plane.node)
         .into_iter()
         .map(|bridge| (bridge.gateway(), crate::dns::PORT))
-        .collect();
+        .collect_set();
     for service in view
         .list(&SERVICES, None)
         .filter_map(|object| view.decode::<Service>(object))

@@ -15,6 +15,7 @@ use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, NODES, SECRETS, SERVICE
 use coracle_api::typed::Node;
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{Method, ObjectKey, Request, Revision, UserInfo};
+use coracle_base::Collect as _;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
@@ -162,9 +163,9 @@ impl Ingresses {
     async fn follow(&mut self, view: &View, is_leader: bool) {
         let mut routes = Routes::of(view);
         routes.monitor_with(&self.shared.proxy.plane.traffic);
-        let named: BTreeSet<&ObjectKey> = routes.secrets.values().collect();
+        let named: BTreeSet<&ObjectKey> = routes.secrets.values().collect_set();
         self.unreadable.retain(|secret, _| named.contains(secret));
-        for secret in routes.secrets.values().collect::<BTreeSet<_>>() {
+        for secret in routes.secrets.values().collect_set() {
             // The error no longer applies once the Secret is deleted.
             if view.object(secret).is_none() {
                 self.unreadable.remove(secret);

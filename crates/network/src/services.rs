@@ -9,6 +9,7 @@ use std::time::Duration;
 use coracle_api::ObjectKey;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::SERVICES;
+use coracle_base::Collect as _;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -71,7 +72,7 @@ impl OpenPorts {
         host_ports
             .filter(|host_port| host_port.protocol == Protocol::Tcp)
             .map(|host_port| host_port.port)
-            .collect()
+            .collect_set()
     }
 
     fn add(&self, open: Open) -> Arc<Open> {
@@ -177,7 +178,7 @@ impl Ports {
             .unwrap_or_default()
             .iter()
             .map(if_addrs::Interface::ip)
-            .collect();
+            .collect_set();
         let port_limit = port_limit();
         let desired = desired::desired(
             view,
@@ -193,7 +194,7 @@ impl Ports {
         let outdated = self.slots.extract_if(.., is_outdated);
         let closing: BTreeSet<HostPort> = outdated
             .filter_map(|(host_port, slot)| slot.open.map(|_| host_port))
-            .collect();
+            .collect_set();
         let released_by = Instant::now() + RELEASE_WAIT;
         for (host_port, behind) in desired.host_ports {
             let slot = self.slots.get(&host_port);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use coracle_api::resources::SERVICES;
 use coracle_api::{ObjectKey, Uid};
+use coracle_base::Collect as _;
 use coracle_runtime::{ByteStream, ContainerId, HttpUsage};
 use coracle_store::View;
 use coracle_telemetry::HttpMonitor;
@@ -181,7 +182,7 @@ impl Traffic {
             let usage = monitor.upgrade()?.usage()?;
             Some((service.clone(), usage))
         });
-        counts.collect()
+        counts.collect_map()
     }
 }
 

@@ -14,7 +14,7 @@ use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VO
 use coracle_api::storage::{DIRECTORY, REPLICATED_CLASS};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use coracle_credentials::identity::Identity;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{
@@ -426,7 +426,7 @@ fn read_stream(
         .resources()
         .iter()
         .map(|resource| (resource.to_string(), view.count(resource, None)))
-        .collect();
+        .collect_map();
     let summary = BackupSummary {
         format: BackupHead::FORMAT,
         saved_at: head.saved_at.rfc3339(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::{Request, Response, Uid};
-use coracle_base::Rng;
+use coracle_base::{Collect as _, Rng};
 use coracle_credentials::keyring::Keyring;
 use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, has_state};
 use coracle_member_handle::lost_containers::{LostContainer, LostContainers};
@@ -165,7 +165,7 @@ impl Nodes {
             (id.pod, container)
         });
         self.lost
-            .send_modify(|lost| lost.finish_restore(node, by_pod.collect()));
+            .send_modify(|lost| lost.finish_restore(node, by_pod.collect_map()));
     }
 
     fn add(

@@ -16,6 +16,7 @@ use coracle_api::well_known::OS_LABEL;
 use coracle_api::workload::pod;
 use coracle_api::workload::taint::MEMORY_PRESSURE;
 use coracle_api::workload::taint::{Taint, tolerations_of};
+use coracle_base::Collect as _;
 
 use crate::spec::pod_spec::PodView;
 use crate::spec::size;
@@ -245,7 +246,7 @@ fn requests(spec: PodSpec<'_>) -> Amounts {
             let number = size::count(&name, amount);
             (name, number)
         })
-        .collect()
+        .collect_map()
 }
 
 fn combine(into: &mut Amounts, other: Amounts, with: impl Fn(i64, i64) -> i64) {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use coracle_api::typed::Pod;
 use coracle_api::{Object, Uid};
-use coracle_base::Now;
+use coracle_base::{Collect as _, Now};
 use coracle_runtime::{
     ClaimsUsage, ContainerError, ContainerId, ContainerSpec, DiskUsage, ExistingContainer, Exit,
     ImageError, ImageInfo, Login, ProbeResult, PullId, RuntimeCommand, RuntimeError, RuntimeEvent,
@@ -261,7 +261,7 @@ impl FakeRuntime {
         let pairs = Pod(&value).metadata().annotations().entries();
         let annotations = pairs
             .map(|(name, value)| (name.into(), value.into()))
-            .collect();
+            .collect_map();
         let Ok(load) = annotations::load(&annotations) else {
             return;
         };
@@ -395,7 +395,7 @@ impl FakeRuntime {
                     Some((id.to_string(), container.usage(now)?))
                 };
                 immediately(RuntimeEvent::Stats(
-                    self.containers.iter().filter_map(usage).collect(),
+                    self.containers.iter().filter_map(usage).collect_map(),
                 ))
             }
         }

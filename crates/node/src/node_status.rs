@@ -18,7 +18,7 @@ use coracle_api::workload::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATUR
 use coracle_api::{
     Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo,
 };
-use coracle_base::{Backoff, Instant, Timestamp};
+use coracle_base::{Backoff, Collect as _, Instant, Timestamp};
 use coracle_runtime::{
     ImageError, ImageInfo, PullId, RuntimeError, RuntimeKind, canonical_image_name,
 };
@@ -306,7 +306,7 @@ impl NodeReport {
         if self.container_images.len() > CONTAINER_IMAGES_MAX {
             self.container_images.pop_front();
         }
-        let all: BTreeMap<_, _> = self.container_images.iter().cloned().collect();
+        let all = self.container_images.iter().cloned().collect_map();
         let value = (!all.is_empty()).then(|| json!(all).to_string());
         self.has_new_metadata |= config.annotations.remove(CONTAINER_IMAGES) != value;
         config
@@ -548,7 +548,7 @@ impl NodeReport {
                 (one.status().into(), one.last_transition_time()?),
             ))
         };
-        self.observed = status.conditions().filter_map(observed).collect();
+        self.observed = status.conditions().filter_map(observed).collect_map();
         // The node lifecycle controller sets the conditions of an unreachable node to `Unknown`.
         let is = |kind: &str, status: &str| {
             self.observed
@@ -576,7 +576,7 @@ impl NodeReport {
         self.advertised = differing
             .filter(|_| !config.follows_object)
             .map(|name| (name.clone(), capacity[name].clone()))
-            .collect();
+            .collect_map();
         let pressures = self.pressures().all(|(kind, status, _)| is(kind, status));
         let is_complete = self.advertised.is_empty() && self.unstated.is_null();
         if !same || !runtimes || !pressures || !is_complete {

@@ -12,6 +12,7 @@ use coracle_api::resources::{
 };
 use coracle_api::typed::{AnyObject, ConfigMap, Secret, StringMap};
 use coracle_api::{Attributes, Fields, GroupResource, Object, ObjectKey, Revision};
+use coracle_base::Collect as _;
 use serde_json::Value;
 
 use crate::ObjectCheckpoint;
@@ -104,7 +105,7 @@ impl Objects {
                 .map(|(key, text)| (key.into(), Bytes::from(text.to_owned())));
             texts
                 .chain(decoded(ConfigMap(&object).binary_data()))
-                .collect()
+                .collect_map()
         }))
     }
 
@@ -114,7 +115,7 @@ impl Objects {
         Some(
             known
                 .data
-                .get_or_init(|| decoded(Secret(&known.object.value(None)).data()).collect()),
+                .get_or_init(|| decoded(Secret(&known.object.value(None)).data()).collect_map()),
         )
     }
 

@@ -20,7 +20,7 @@ use coracle_api::annotations::outgoing::{KEY_VALUE_SCOPE, KEY_VALUE_SERVER};
 use coracle_api::events::EventType;
 use coracle_api::typed::{Pod, seconds};
 use coracle_api::{Object, ObjectKey};
-use coracle_base::{Instant, Timestamp};
+use coracle_base::{Collect as _, Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, ProbeId,
     ProbeResult, PullId, RuntimeKind, StorageUsage,
@@ -246,7 +246,7 @@ impl PodWorker {
             .into_iter()
             .flat_map(|saved| saved.containers)
             .map(|saved| (saved.name.clone(), saved))
-            .collect();
+            .collect_map();
         for container in &mut self.containers {
             let found = existing
                 .values()

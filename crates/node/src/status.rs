@@ -9,7 +9,7 @@ use coracle_api::typed::{PodStatus, READY, VolumeMount};
 use coracle_api::workload::pod::{
     DISRUPTION_TARGET, LISTENS_ON_LOOPBACK, LOST_BY_NODE, loopback_message,
 };
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use coracle_runtime::RuntimeKind;
 use serde_json::{Map, Value, json};
 
@@ -323,7 +323,7 @@ impl StatusParts<'_> {
             .containers
             .iter()
             .flat_map(|container| container.loopback_ports.iter().copied())
-            .collect();
+            .collect_set();
         if !ports.is_empty() {
             return Some(loopback_message(ports.into_iter()));
         }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use coracle_api::ObjectKey;
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::typed::{DownwardAPIVolumeFile, KeySource, List, Volume, VolumeProjection};
+use coracle_base::Collect as _;
 use coracle_runtime::{PullPolicy, VolumeFile, VolumeSource};
 
 use crate::RuntimeFeature;
@@ -114,7 +115,10 @@ pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
         .spec()
         .config_map_names()
         .map(|name| key(CONFIG_MAPS, name));
-    claim::keys(pod).chain(config_maps).chain(secrets).collect()
+    claim::keys(pod)
+        .chain(config_maps)
+        .chain(secrets)
+        .collect_set()
 }
 
 /// Returns whether a volume uses the downward API, so that its files must follow the pod's labels

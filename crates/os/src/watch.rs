@@ -4,7 +4,6 @@
 //! not let a program seed. This one wakes them in the order in which they began to wait, so that a
 //! run under virtual time can be replayed. Those in [`Receiver::wake_when`] come after the others.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -45,18 +44,23 @@ struct Shared<T> {
 
 /// The pending calls of [`Receiver::wake_when`].
 struct Waiters<T> {
-    by_id: BTreeMap<u64, Waiter<T>>,
+    /// Sorted by ID. Every change visits them all anyway, and a B-tree would be compiled for each
+    /// `T`.
+    by_id: Vec<Waiter<T>>,
     next_id: u64,
 }
 
 struct Waiter<T> {
-    condition: Box<dyn Fn(&T) -> bool + Send>,
+    id: u64,
+    condition: Condition<T>,
     satisfied: oneshot::Sender<()>,
 }
 
+type Condition<T> = Box<dyn Fn(&T) -> bool + Send>;
+
 impl<T> fmt::Debug for Waiters<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.by_id.keys()).finish()
+        write!(f, "{} waiters", self.by_id.len())
     }
 }
 
@@ -68,7 +72,10 @@ struct WaiterGuard<'a, T> {
 
 impl<T> Drop for WaiterGuard<'_, T> {
     fn drop(&mut self) {
-        self.shared.waiters.lock().by_id.remove(&self.id);
+        let by_id = &mut self.shared.waiters.lock().by_id;
+        if let Ok(index) = by_id.binary_search_by_key(&self.id, |waiter| waiter.id) {
+            by_id.remove(index);
+        }
     }
 }
 
@@ -81,7 +88,11 @@ impl<T> Shared<T> {
         self.senders.load(Ordering::SeqCst) == 0
     }
 
-    fn add_waiter(&self, waiter: Waiter<T>) -> Result<WaiterGuard<'_, T>, Closed> {
+    fn add_waiter(
+        &self,
+        condition: Condition<T>,
+        satisfied: oneshot::Sender<()>,
+    ) -> Result<WaiterGuard<'_, T>, Closed> {
         let mut waiters = self.waiters.lock();
         // The last sender takes this lock after it has closed the channel, so no waiter is left.
         if self.is_closed() {
@@ -89,14 +100,18 @@ impl<T> Shared<T> {
         }
         let id = waiters.next_id;
         waiters.next_id += 1;
-        waiters.by_id.insert(id, waiter);
+        waiters.by_id.push(Waiter {
+            id,
+            condition,
+            satisfied,
+        });
         Ok(WaiterGuard { shared: self, id })
     }
 
     fn take_satisfied_waiters(&self, value: &T) -> Vec<Waiter<T>> {
         let by_id = &mut self.waiters.lock().by_id;
-        let satisfied = by_id.extract_if(.., |_, waiter| (waiter.condition)(value));
-        satisfied.map(|(_, waiter)| waiter).collect()
+        let satisfied = by_id.extract_if(.., |waiter| (waiter.condition)(value));
+        satisfied.collect()
     }
 
     /// Waits until the version differs from `seen`.
@@ -136,7 +151,7 @@ impl<T> Sender<T> {
             senders: AtomicUsize::new(1),
             wakes: Notify::new(),
             waiters: Mutex::new(Waiters {
-                by_id: BTreeMap::new(),
+                by_id: Vec::new(),
                 next_id: 0,
             }),
         }))
@@ -292,11 +307,7 @@ impl<T> Receiver<T> {
                 if condition(&value) {
                     return Ok(());
                 }
-                let condition = Box::new(condition);
-                self.shared.add_waiter(Waiter {
-                    condition,
-                    satisfied,
-                })?
+                self.shared.add_waiter(Box::new(condition), satisfied)?
             };
             woken.await.map_err(|_| Closed)
         })

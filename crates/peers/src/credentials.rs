@@ -7,6 +7,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use coracle_base::OrderBy as _;
 use coracle_credentials::tls::{self, CertificateAuthority, provider};
 use coracle_disk::DataDirectory;
 use coracle_member_handle::member_file::WorkerCertificates;
@@ -149,7 +150,7 @@ fn fastest_first() -> Arc<CryptoProvider> {
     let mut provider = CryptoProvider::clone(&provider());
     provider
         .cipher_suites
-        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        .order_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
 

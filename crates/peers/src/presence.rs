@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use coracle_api::Status;
+use coracle_base::OrderBy as _;
 
 /// The maximum number of addresses that a member publishes.
 const ADDRESSES_MAX: usize = 8;
@@ -100,7 +101,7 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     addresses.sort_unstable();
     addresses.dedup();
     // The default source address comes first, then IPv4 before IPv6.
-    addresses.sort_by_key(|address| (Some(*address) != first, address.is_ipv6()));
+    addresses.order_by_key(|address| (Some(*address) != first, address.is_ipv6()));
     addresses.truncate(ADDRESSES_MAX);
     addresses
 }

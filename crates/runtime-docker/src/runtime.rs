@@ -14,7 +14,7 @@ use bollard::models::{ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters::{InspectContainerOptions, KillContainerOptions};
 use bytes::Bytes;
 use coracle_api::Uid;
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use coracle_runtime::{
     ClaimsUsage, Connecting, ContainerId, Destination, DiskUsage, ExistingContainer, ImageError,
     Login, OpenError, Opening, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime,
@@ -388,7 +388,7 @@ async fn existing(shared: &Arc<Shared>) -> Vec<ExistingContainer> {
         .values()
         .filter_map(|found| labels::container(&labels_of(found)))
         .map(|id| id.pod)
-        .collect();
+        .collect_set();
     // Remove sandboxes without any containers. They are recreated if their pod still exists.
     let is_empty = |found: &ContainerSummary| {
         labels::pod(&labels_of(found)).is_some_and(|pod| !pods.contains(&pod))

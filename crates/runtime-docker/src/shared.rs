@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use coracle_api::Uid;
+use coracle_base::Collect as _;
 use coracle_runtime::budget::{Budget, Guard, Owner, Resource, limit_with_share};
 use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeEvent, RuntimeHost};
 use coracle_sandbox::pod_files::{PathError, one_component};
@@ -385,7 +386,7 @@ impl Shared {
 
     /// Returns the pods that have a sandbox.
     pub(crate) fn pods(&self) -> BTreeSet<Uid> {
-        self.sandboxes.lock().keys().cloned().collect()
+        self.sandboxes.lock().keys().cloned().collect_set()
     }
 }
 

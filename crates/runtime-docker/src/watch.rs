@@ -12,6 +12,7 @@ use bollard::query_parameters::{
     RemoveContainerOptions,
 };
 use coracle_api::Uid;
+use coracle_base::Collect as _;
 use coracle_runtime::{ContainerId, Exit, RuntimeError, RuntimeEvent, RuntimeKind};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
@@ -148,7 +149,7 @@ pub(crate) fn pods_of(found: &HashMap<String, ContainerSummary>) -> BTreeSet<Uid
     found
         .values()
         .filter_map(|found| labels::pod(found.labels.as_ref()?))
-        .collect()
+        .collect_set()
 }
 
 /// Compares the Engine's containers with the expected ones.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_api::Uid;
+use coracle_base::Collect as _;
 use coracle_os::names::unique_prefix;
 use coracle_os::task::{spawn_blocking, spawn_blocking_on};
 use coracle_runtime::budget::Owner;
@@ -209,7 +210,7 @@ impl FunctionRuntime {
                 result: Err(RuntimeError::new("a function is a part of the host")),
             },
             (RuntimeCommand::RemoveCoreDumps, _) => return,
-            (RuntimeCommand::Stats, _) => RuntimeEvent::Stats(self.usage().collect()),
+            (RuntimeCommand::Stats, _) => RuntimeEvent::Stats(self.usage().collect_map()),
             (
                 RuntimeCommand::PullImage {
                     pull,

@@ -14,6 +14,7 @@ use std::time::Duration;
 use coracle_api::Uid;
 use coracle_api::annotations::interfaces::ImageImports;
 use coracle_api::cluster::images::is_dev_image;
+use coracle_base::Collect as _;
 use coracle_disk::directories;
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore};
 use coracle_os::names::unique_prefix;
@@ -364,7 +365,7 @@ impl WasmRuntime {
             let usage = container.account.observer.requests.usage()?;
             Some((id.clone(), usage))
         });
-        counts.collect()
+        counts.collect_map()
     }
 
     /// Returns whether an imported or built-in image has this name.

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use coracle_api::Uid;
 use coracle_api::phrases::IMPORT_AGAIN;
+use coracle_base::Collect as _;
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_os::task::spawn_blocking;
 use coracle_runtime::budget::{Budget, Owner};
@@ -224,7 +225,7 @@ impl Shared {
             .lock()
             .iter()
             .map(|(id, container)| (id.to_string(), container.account.usage()))
-            .collect()
+            .collect_map()
     }
 
     /// Returns the latest running instance of a container.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use coracle_api::LabelSelector;
 use coracle_api::resources::POD_DISRUPTION_BUDGETS;
 use coracle_api::typed::PodDisruptionBudget;
-use coracle_base::Timestamp;
+use coracle_base::{OrderBy as _, Timestamp};
 use coracle_store::View;
 use serde_json::Value;
 
@@ -166,7 +166,7 @@ fn victims_on(
     };
     let possible = fits(cluster);
     // Spare the highest priority first, and among equals the oldest pod.
-    candidates.sort_by_key(|other| (Reverse(other.priority), other.started, other.key.clone()));
+    candidates.order_by_key(|other| (Reverse(other.priority), other.started, other.key.clone()));
     let mut victims = Vec::new();
     let (protected, others) = by_budget(view, candidates);
     for other in protected.into_iter().chain(others) {

@@ -7,6 +7,7 @@ use coracle_api::typed::{Container, ContainerStatus, PodSpec, PodStatus};
 use coracle_api::workload::pod::{
     Amounts, RUNTIME_RESOURCE_PREFIX, amounts, requests, requests_by,
 };
+use coracle_base::Collect as _;
 use serde_json::Value;
 
 /// The requests that scoring assumes for a container without any: 100m and 200Mi, as in Kubernetes.
@@ -83,10 +84,10 @@ pub(crate) fn weights_of(spec: PodSpec<'_>) -> Resources {
 /// Returns the resources that a pod holds according to its status. During a resize, the allocated
 /// and the applied sizes can differ, and the larger one counts.
 pub(crate) fn held_by(spec: PodSpec<'_>, status: PodStatus<'_>) -> Resources {
-    let by_name: BTreeMap<_, _> = status
+    let by_name = status
         .init_and_main_statuses()
         .map(|one| (one.name(), one))
-        .collect();
+        .collect_map();
     let of = |container: Container<'_>| {
         by_name
             .get(container.name())

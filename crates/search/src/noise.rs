@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::resources::LEASES;
 use coracle_api::{ObjectKey, Revision};
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use coracle_member_handle::clock::Clock;
 use coracle_store::View;
 
@@ -38,7 +38,7 @@ pub(crate) fn differing_beyond_order<'a>(one: &'a Flat, other: &'a Flat) -> Vec<
         whole_items(
             fields
                 .map(|(path, value)| (path.as_str(), value.as_str()))
-                .collect(),
+                .collect_map(),
         )
     });
     paths.retain(|path| {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api::resources::LEASES;
-use coracle_base::Rng;
+use coracle_base::{Collect as _, OrderBy as _, Rng};
 use coracle_server::fault::injector::{Exchange, Record, Recorded};
 use coracle_server::fault::{Effect, Fault, Subject};
 
@@ -142,7 +142,7 @@ impl<'a> Planner<'a> {
             }
         }
         // Start with the faults that stay within one step.
-        faults.sort_by_key(|fault| fault.steps.unwrap_or_default());
+        faults.order_by_key(|fault| fault.steps.unwrap_or_default());
         faults
     }
 
@@ -178,7 +178,7 @@ impl<'a> Planner<'a> {
     /// One restart after each step in which the controller changes something.
     fn restarts(&self) -> Vec<Fault> {
         let changes = self.work().filter(|seen| seen.exchange.outcome.has_changed);
-        let steps: BTreeSet<u32> = changes.map(|seen| seen.step as u32).collect();
+        let steps: BTreeSet<u32> = changes.map(|seen| seen.step as u32).collect_set();
         steps.into_iter().map(Fault::restart_after).collect()
     }
 

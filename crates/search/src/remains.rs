@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::{Object, ObjectKey};
+use coracle_base::Collect as _;
 use coracle_server::fault::injector::Record;
 
 use super::compare::{Comparison, Problem, State, is_derived};
@@ -69,12 +70,12 @@ pub(crate) fn find(journal: &[Record], state: &State, comparison: &Comparison) -
     // The controller's input consists of the ownerless objects that it watches but did not create.
     let is_input =
         |key: &ObjectKey| conduct.watched.contains(&key.resource.to_string()) && !is_created(key);
-    let emptied: BTreeSet<_> = state
+    let emptied = state
         .deleted
         .iter()
         .filter(|key| is_input(key))
         .map(|key| &key.resource)
-        .collect();
+        .collect_set();
     let has_input = emptied.is_empty()
         || state
             .objects()

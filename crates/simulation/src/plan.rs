@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use coracle_base::{exact_duration, parse_duration};
+use coracle_base::{OrderBy as _, exact_duration, parse_duration};
 use coracle_runtime::{FaultTarget, InvalidFault, ParseFaultError};
 
 use crate::disruption::Disruption;
@@ -185,7 +185,7 @@ impl Plan {
     }
 
     pub(crate) fn of_valid(mut faults: Vec<PlannedFault>) -> Self {
-        faults.sort_by_key(|planned| (!planned.is_at_startup, planned.at));
+        faults.order_by_key(|planned| (!planned.is_at_startup, planned.at));
         Self { faults }
     }
 

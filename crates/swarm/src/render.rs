@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_api::events::incident::is_incident;
 use coracle_api::resources::{DEPLOYMENTS, EVENTS, PODS, REPLICA_SETS};
 use coracle_api::{Object, ObjectKey};
-use coracle_base::Instant;
+use coracle_base::{Instant, OrderBy as _};
 use coracle_store::View;
 use serde_json::Value;
 
@@ -75,7 +75,7 @@ pub(crate) fn events(view: &View, key: &ObjectKey) -> String {
         .collect();
     // An Event's name ends in the time of its first occurrence, whose last 20 bits (a millisecond)
     // are random.
-    events.sort_by_key(|event| {
+    events.order_by_key(|event| {
         let text = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
         let name = event["metadata"]["name"].as_str().unwrap_or_default();
         let nanos = name

@@ -6,6 +6,7 @@ use coracle_api::Object;
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::attribute;
 use coracle_api::typed::PersistentVolume;
+use coracle_base::Collect as _;
 use coracle_peers::Peers;
 use coracle_routes::types::{CopyRecord, CopyState, VolumeList, VolumeRecord};
 use coracle_store::View;
@@ -60,7 +61,7 @@ pub async fn list_volumes(view: View, hosts: &VolumeHosts, peers: &Peers) -> Vol
         .flat_map(|(_, volume)| &volume.placement.copies);
     let nodes: BTreeSet<String> = copies.map(|copy| copy.node.clone()).collect();
     let asking: Vec<_> = nodes.into_iter().map(|it| ask(it, hosts, peers)).collect();
-    let responses: Responses = join_all(asking).await.into_iter().flatten().collect();
+    let responses: Responses = join_all(asking).await.into_iter().flatten().collect_map();
     let volumes = volumes
         .iter()
         .map(|(object, volume)| volume_record(object, volume, &responses))

@@ -13,6 +13,7 @@ use coracle_api::typed::{Node, PersistentVolume};
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::workload::pod::is_declared;
 use coracle_api::{Fields, Object};
+use coracle_base::Collect as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -86,7 +87,7 @@ impl ReplicatedVolume {
             .filter(|(key, _)| key.starts_with(REPORT_PREFIX))
             .filter_map(|(_, text)| serde_json::from_str::<NodeReport>(text.as_str()?).ok())
             .map(|entry| (entry.node, entry.report))
-            .collect();
+            .collect_map();
         Some(Self {
             handle,
             placement,
@@ -132,7 +133,7 @@ impl ReplicatedVolume {
         Observed {
             nodes: copies
                 .filter_map(|copy| Some((copy.node.clone(), node(&copy.node)?)))
-                .collect(),
+                .collect_map(),
             reports: self.reports.clone(),
             demand: Demand::Nowhere,
         }

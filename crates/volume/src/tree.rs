@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
@@ -248,7 +248,7 @@ impl Tree {
 
     /// Returns the stored blocks that this tree refers to.
     pub fn blocks(&self) -> BTreeSet<Block> {
-        self.contents.stored.values().copied().collect()
+        self.contents.stored.values().copied().collect_set()
     }
 
     /// Returns the number of changes that have been applied since the volume was created.

@@ -17,7 +17,7 @@ use coracle_api::typed::{
 use coracle_api::well_known::{
     CONTROLLER_REVISION_LABEL, DEPLOYMENT_REVISION_ANNOTATION, POD_TEMPLATE_HASH_LABEL,
 };
-use coracle_base::{Timestamp, human_duration};
+use coracle_base::{OrderBy as _, Timestamp, human_duration};
 use serde_json::Value;
 
 use crate::value::{HasMessage, line, name, namespace, target, title};
@@ -67,7 +67,7 @@ pub(crate) fn timeline(view: &AuthorizedView<'_>, objects: &[Value]) -> Vec<Time
         let mut events = view.events(object);
         // An Event's name ends with the time of its first occurrence in nanoseconds, so this orders
         // Events within the same second.
-        events.sort_by(|one, other| name(one).cmp(name(other)));
+        events.order_by(|one, other| name(one).cmp(name(other)));
         for event in events.iter().map(Event) {
             let count = event.count();
             let repeats = if count > 1 {
@@ -108,7 +108,7 @@ pub(crate) fn timeline(view: &AuthorizedView<'_>, objects: &[Value]) -> Vec<Time
             );
         }
     }
-    entries.sort_by(|one, other| one.time.cmp(&other.time));
+    entries.order_by(|one, other| one.time.cmp(&other.time));
     // Drop the oldest routine entries first. Once only warnings remain, drop from the middle.
     while entries.len() > TIMELINE_MAX {
         entries.remove(
@@ -228,7 +228,7 @@ pub(crate) fn changes(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Changes {
     }
     changes
         .entries
-        .sort_by(|one, other| one.time.cmp(&other.time));
+        .order_by(|one, other| one.time.cmp(&other.time));
     changes
 }
 
@@ -269,7 +269,7 @@ fn revisions(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Option<(Value, Value, V
         .take(EXAMINED_MAX)
         .map(|one| to_json(one))
         .collect();
-    all.sort_by_key(revision);
+    all.order_by_key(revision);
     all.truncate(all.iter().position(|one| name(one).ends_with(hash))? + 1);
     let own = all.pop()?;
     Some((workload, all.pop()?, own))

@@ -7,6 +7,7 @@ use coracle_api::events::incident;
 use coracle_api::resources::PODS;
 use coracle_api::typed::{AnyObject, Event, Pod, Service};
 use coracle_api::{LabelSelector, Object, Uid, storage};
+use coracle_base::{Collect as _, OrderBy as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -89,12 +90,12 @@ impl Recorded {
             .filter(|event| is_recent(Event(event)) && is_wanted(Event(event)))
             .collect();
         // As in the store, the restarts of nodes are the first to go.
-        events.sort_by_key(|event| {
+        events.order_by_key(|event| {
             let is_routine = Event(event).reason() == incident::NODE_RESTARTED;
             (is_routine, Reverse(Event(event).last_timestamp()))
         });
         events.truncate(SHOWN_MAX);
-        events.sort_by_key(|event| Event(event).last_timestamp());
+        events.order_by_key(|event| Event(event).last_timestamp());
         Self(events)
     }
 
@@ -154,7 +155,7 @@ fn workloads(
     let pods = view.list(PODS, namespace).unwrap_or_default().into_iter();
     pods.filter(|pod| is_wanted(pod))
         .filter_map(|pod| view.workload_of(pod))
-        .collect()
+        .collect_set()
 }
 
 fn is_about(event: Event<'_>, workloads: &BTreeSet<Uid>) -> bool {

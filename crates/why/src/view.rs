@@ -12,7 +12,7 @@ use coracle_api::resources::{
 };
 use coracle_api::typed::{AnyObject, Event};
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Uid};
-use coracle_base::Timestamp;
+use coracle_base::{OrderBy as _, Timestamp};
 use coracle_controllers::scope;
 use coracle_store::View;
 use serde_json::Value;
@@ -166,7 +166,7 @@ impl<'a> AuthorizedView<'a> {
         owned.retain(|object| {
             object.key().resource == key.resource && object.key().namespace == key.namespace
         });
-        owned.sort_by_key(|object| object.metadata().creation_timestamp);
+        owned.order_by_key(|object| object.metadata().creation_timestamp);
         owned
     }
 
@@ -276,7 +276,7 @@ impl<'a> AuthorizedView<'a> {
             AnyObject(object).kind() == event.attribute("involvedObject.kind")
                 && uids.contains(&event.attribute("involvedObject.uid"))
         });
-        events.sort_by_key(|event| event.revision());
+        events.order_by_key(|event| event.revision());
         events
             .iter()
             .rev()

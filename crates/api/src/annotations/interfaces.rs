@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use coracle_base::Collect as _;
+
 use crate::cluster::images::is_plugin_image;
 use crate::name;
 
@@ -72,11 +74,11 @@ pub fn annotation(imports: &ImageImports) -> Option<String> {
             .inspect(|left| remaining = *left)
             .is_some()
     };
-    let retained: BTreeMap<_, _> = imports
+    let retained = imports
         .iter()
         .filter(|(image, _)| !is_plugin_image(image))
         .filter(fits)
-        .collect();
+        .collect_map();
     (!retained.is_empty()).then(|| serde_json::json!(retained).to_string())
 }
 

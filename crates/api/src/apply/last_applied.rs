@@ -1,6 +1,7 @@
 //! The link between server-side apply and client-side `kubectl apply`: the annotation that holds
 //! the last applied configuration.
 
+use coracle_base::OrderBy as _;
 use serde_json::{Map, Value};
 
 use super::compare::compare;
@@ -81,7 +82,7 @@ fn render(config: &Value) -> String {
     }
     let mut out = b"{".to_vec();
     let mut entries: Vec<(&String, &Value)> = config.as_object().into_iter().flatten().collect();
-    entries.sort_by_key(|(name, _)| name.as_str());
+    entries.order_by_key(|(name, _)| name.as_str());
     for (index, (name, value)) in entries.into_iter().enumerate() {
         if index > 0 {
             out.push(b',');

@@ -3,10 +3,10 @@
 
 mod status;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, OrderBy as _, Timestamp};
 use serde_json::{Map, Value};
 
 pub use self::status::track_status;
@@ -185,7 +185,7 @@ impl Managed {
     /// are no entries.
     fn encode(&self) -> Option<Value> {
         let mut entries: Vec<(&Identity, &Entry)> = self.entries.iter().collect();
-        entries.sort_by_key(|&(identity, entry)| entry.rank(identity));
+        entries.order_by_key(|&(identity, entry)| entry.rank(identity));
         let values: Vec<Value> = entries
             .into_iter()
             .map(|(identity, entry)| entry.encode(identity))
@@ -220,9 +220,9 @@ impl Managed {
         versions: &mut dyn Versions,
     ) -> BTreeMap<String, Comparison> {
         let used = self.entries.values().map(|entry| &entry.api_version);
-        let others: BTreeSet<_> = used
+        let others = used
             .filter(|version| *version != options.api_version)
-            .collect();
+            .collect_set();
         let compare = |version: &String| {
             let (schema, type_id, pair) = versions.convert(&objects, version)?;
             let UpdateOptions {
@@ -240,7 +240,7 @@ impl Managed {
             );
             Some((version.clone(), comparison))
         };
-        others.into_iter().filter_map(compare).collect()
+        others.into_iter().filter_map(compare).collect_map()
     }
 
     /// Records a write, making its manager the owner of the changed fields.

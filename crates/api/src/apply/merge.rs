@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_base::Collect as _;
 use serde_json::{Map, Value};
 
 use super::path::PathElement;
@@ -90,7 +91,7 @@ fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Valu
     let (Ok(live_keys), Ok(config_keys)) = (keys(live), keys(config)) else {
         return config.to_vec();
     };
-    let given: BTreeMap<&PathElement, &Value> = config_keys.iter().zip(config).collect();
+    let given: BTreeMap<&PathElement, &Value> = config_keys.iter().zip(config).collect_map();
     let mut known: BTreeMap<&PathElement, Option<&Value>> = BTreeMap::new();
     for (key, item) in live_keys.iter().zip(live) {
         // A duplicate item keeps none of its live fields.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -181,7 +181,7 @@ fn string_map(value: &Value) -> BTreeMap<String, String> {
         .into_iter()
         .flatten()
         .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-        .collect()
+        .collect_map()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use std::fmt::Write;
 
+use coracle_base::OrderBy as _;
 use serde_json::Value;
 
 /// Formats a value like `fmt.Sprintf("%v", value)`, as in `map[a:1 b:[x y]]`. Keys are sorted,
@@ -31,7 +32,7 @@ fn write_value(value: &Value, out: &mut String) {
         }
         Value::Object(map) => {
             let mut entries: Vec<_> = map.iter().collect();
-            entries.sort_by_key(|(key, _)| key.as_str());
+            entries.order_by_key(|(key, _)| key.as_str());
             out.push_str("map[");
             for (index, (key, value)) in entries.into_iter().enumerate() {
                 if index > 0 {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_base::Collect as _;
 use serde_json::Value;
 
 use crate::Quantity;
@@ -180,7 +181,7 @@ pub(crate) fn peak(spec: PodSpec<'_>, of: impl Fn(Container<'_>) -> Amounts) -> 
 pub fn amounts(list: ResourceList<'_>) -> Amounts {
     list.entries()
         .map(|(name, amount)| (name.to_owned(), amount))
-        .collect()
+        .collect_map()
 }
 
 fn combine(into: &mut Amounts, other: Amounts, with: fn(Quantity, Quantity) -> Quantity) {

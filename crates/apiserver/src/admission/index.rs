@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use coracle_api::GroupResource;
 use coracle_api::json::{items, text};
+use coracle_base::Collect as _;
 use coracle_store::{Derived, View};
 
 use super::matching::{Matcher, Operation, Target};
@@ -37,7 +38,7 @@ impl Index {
             view.list(resource, None)
                 .map(|object| (&*object.key().name, object.value(None)))
         };
-        let policies: BTreeMap<_, _> = all(policies)
+        let policies = all(policies)
             .map(|(name, policy)| {
                 (
                     name,
@@ -46,7 +47,7 @@ impl Index {
                     )),
                 )
             })
-            .collect();
+            .collect_map();
         for (_, binding) in all(bindings) {
             if let Some(policy) = policies.get(text(&binding["spec"], "policyName")) {
                 let own = Matcher::of_match_resources(&binding["spec"]["matchResources"]);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use coracle_api::json::{items, text};
 use coracle_api::resources::NAMESPACES;
 use coracle_api::{GroupResource, Object, ObjectKey, Resource, Status};
+use coracle_base::OrderBy as _;
 use coracle_cel::{
     Activation, Admission, BUDGET, CompileError, Env, Error, MATCH_CONDITIONS_BUDGET, Program,
     Variable,
@@ -238,7 +239,7 @@ impl<'a> Pass<'a> {
         }
         // The sort is stable, so the bindings of each policy stay in name order.
         pass.matches
-            .sort_by(|a, b| a.binding.policy.cmp(&b.binding.policy));
+            .order_by(|a, b| a.binding.policy.cmp(&b.binding.policy));
         if context.resource.namespaced && !pass.matches.is_empty() {
             pass.namespace = view.typed(&ObjectKey::new(NAMESPACES, "", &attributes.namespace));
         }

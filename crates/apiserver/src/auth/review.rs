@@ -3,6 +3,7 @@
 
 use coracle_api::json::{entries, items, strings, text};
 use coracle_api::{Cause, Gvk, Status, UserInfo};
+use coracle_base::Collect as _;
 use coracle_kind_rules::authorize::{Access, Attributes, ResourceAttributes};
 use coracle_kind_rules::validation::field::{Causes, FieldPath};
 use coracle_kind_rules::validation::go_value::shown;
@@ -108,7 +109,7 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
 fn subject(spec: &Value) -> UserInfo {
     let extra = entries(spec, "extra")
         .map(|(key, _)| (key.clone(), strings(&spec["extra"], key)))
-        .collect();
+        .collect_map();
     UserInfo {
         name: text(spec, "user").into(),
         uid: text(spec, "uid").into(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_api::cluster::aggregation::METRICS_GROUP;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Resource, Response, Status, Uid};
-use coracle_base::{Now, Timestamp};
+use coracle_base::{Collect as _, Now, OrderBy as _, Timestamp};
 use coracle_kind_rules::rules::Rules;
 use coracle_store::View;
 use serde::{Deserialize, Serialize};
@@ -152,7 +152,7 @@ impl Question {
                 self.object(node, usage, measured, view)
             })
             .collect();
-        objects.sort_by(|a, b| a.key().cmp(b.key()));
+        objects.order_by(|a, b| a.key().cmp(b.key()));
         objects
     }
 
@@ -170,7 +170,7 @@ impl Question {
                 self.object(pod, usage, json!({ "containers": containers }), view)
             }));
         }
-        objects.sort_by(|a, b| a.key().cmp(b.key()));
+        objects.order_by(|a, b| a.key().cmp(b.key()));
         objects
     }
 
@@ -193,7 +193,7 @@ impl Question {
         if !namespace.is_empty() {
             metadata["namespace"] = namespace.into();
         }
-        let labels: BTreeMap<_, _> = of.metadata().labels.iter().collect();
+        let labels = of.metadata().labels.iter().collect_map();
         if !labels.is_empty() {
             metadata["labels"] = json!(labels);
         }

@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use coracle_api::openapi::{DescriptionTable, v2};
 use coracle_api::{GroupVersion, Method, Registry, Request, Response, Status, openapi};
+use coracle_base::Collect as _;
 use coracle_store::View;
 use parking_lot::Mutex;
 
@@ -123,9 +124,9 @@ impl Documents {
 
     fn index(&self, registry: &Registry, aggregated: Vec<(String, Option<String>)>) -> Vec<u8> {
         let all = registry.group_versions().into_iter();
-        let mut hashes: BTreeMap<_, _> = all
+        let mut hashes = all
             .map(|one| (openapi::document_path(one), self.hash(registry, one)))
-            .collect();
+            .collect_map();
         // An aggregated API server's entry replaces the local one. Without a hash, the path is not
         // listed at all.
         for (path, hash) in aggregated {

@@ -2,6 +2,7 @@
 //! request body.
 
 use coracle_api::{Reason, Request, Status, StatusDetails};
+use coracle_base::OrderBy as _;
 
 /// The media type of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +104,7 @@ pub(crate) fn clauses(accept: &str) -> Vec<Clause<'_>> {
             })
         })
         .collect();
-    clauses.sort_by(|a, b| b.quality.total_cmp(&a.quality));
+    clauses.order_by(|a, b| b.quality.total_cmp(&a.quality));
     clauses
 }
 

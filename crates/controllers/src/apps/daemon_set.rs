@@ -14,7 +14,7 @@ use coracle_api::ObjectKey;
 use coracle_api::resources::{CONTROLLER_REVISIONS, DAEMON_SET, DAEMON_SETS, NODES, PODS};
 use coracle_api::typed::Workload;
 use coracle_api::well_known::CONTROLLER_REVISION_LABEL;
-use coracle_base::Rng;
+use coracle_base::{OrderBy as _, Rng};
 use serde_json::{Value, json};
 
 use self::placement::{Fit, Placement, node_of};
@@ -131,7 +131,7 @@ impl<'a> Plan<'a> {
         newest: &str,
         surges: bool,
     ) -> Slot<'a> {
-        pods.sort_by_key(|entry| {
+        pods.order_by_key(|entry| {
             (
                 !entry.pod.is_ready(),
                 entry.pod.spec.node_name.is_empty(),

@@ -4,13 +4,13 @@
 //! steps, because the next one depends on the result of this one. The rules follow
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::resources::{DEPLOYMENT, DEPLOYMENTS, PODS, REPLICA_SETS};
 use coracle_api::typed::{Workload, WorkloadSpec, WorkloadStatus};
 use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Fields, Object, ObjectKey};
+use coracle_base::{Collect as _, OrderBy as _};
 use coracle_store::{ORPHANED_IN, View};
 use serde_json::{Value, json};
 
@@ -139,7 +139,7 @@ fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<A
             }
         }
     }
-    sets.sort_by_key(|set| {
+    sets.order_by_key(|set| {
         (
             set.object.metadata().creation_timestamp,
             set.object.key().clone(),
@@ -159,7 +159,10 @@ fn claimable<'a>(view: &'a View, object: &Object) -> Vec<&'a Arc<Object>> {
         .filter(|set| set.key().resource == REPLICA_SETS && set.key().namespace == *namespace);
     let orphans = view.indexed(&REPLICA_SETS, ORPHANED_IN, namespace);
     // A set with an owner that is not its controller is in both lists.
-    let by_key: BTreeMap<_, _> = owned.chain(orphans).map(|set| (set.key(), set)).collect();
+    let by_key = owned
+        .chain(orphans)
+        .map(|set| (set.key(), set))
+        .collect_map();
     by_key.into_values().collect()
 }
 

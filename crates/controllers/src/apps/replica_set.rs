@@ -1,6 +1,5 @@
 //! ReplicaSets and ReplicationControllers: keeps exactly the requested number of pods.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{
@@ -8,7 +7,7 @@ use coracle_api::resources::{
 };
 use coracle_api::typed::Workload;
 use coracle_api::{Gvk, ObjectKey};
-use coracle_base::{Instant, Rng};
+use coracle_base::{Instant, LookupMap, Rng};
 
 use self::status::Counts;
 use self::surplus::Ranking;
@@ -42,7 +41,7 @@ pub(crate) struct ReplicaSetController {
     gvk: Gvk,
     watches: Vec<Watch>,
     rng: Rng,
-    progress: BTreeMap<ObjectKey, Progress>,
+    progress: LookupMap<ObjectKey, Progress>,
 }
 
 impl ReplicaSetController {
@@ -59,7 +58,7 @@ impl ReplicaSetController {
             gvk: REPLICA_SET,
             watches,
             rng,
-            progress: BTreeMap::new(),
+            progress: LookupMap::default(),
         }
     }
 

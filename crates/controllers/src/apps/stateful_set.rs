@@ -18,6 +18,7 @@ use coracle_api::resources::{
 use coracle_api::typed::{Pod, Workload, WorkloadSpec};
 use coracle_api::well_known::CONTROLLER_REVISION_LABEL;
 use coracle_api::{Object, ObjectKey};
+use coracle_base::Collect as _;
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -150,7 +151,7 @@ impl<'a> Ordinals<'a> {
                 .pods
                 .iter()
                 .filter_map(|entry| Some((split(entry.object.key())?.1, entry)))
-                .collect(),
+                .collect_map(),
             range: start..start + spec.replicas().unwrap_or(1),
             partition: start
                 + spec

@@ -15,7 +15,7 @@ use std::time::Duration;
 use coracle_api::resources::HORIZONTAL_POD_AUTOSCALERS;
 use coracle_api::typed::{Condition, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec};
 use coracle_api::{Object, ObjectKey, Response, Uid};
-use coracle_base::Instant;
+use coracle_base::{Instant, LookupMap};
 use serde_json::{Value, json};
 
 use self::behavior::History;
@@ -33,7 +33,7 @@ const ACTIVE: &str = "ScalingActive";
 
 #[derive(Debug, Default)]
 pub(crate) struct AutoscalerController {
-    states: BTreeMap<ObjectKey, State>,
+    states: LookupMap<ObjectKey, State>,
     selectors: Selectors,
 }
 

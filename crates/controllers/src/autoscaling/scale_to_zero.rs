@@ -11,7 +11,7 @@ use std::time::Duration;
 use coracle_api::annotations::scale_to_zero::{COMPONENT, IDLE_TIMES_PATH, IdleTimes, Scaled};
 use coracle_api::resources::{DEPLOYMENTS, SERVICES};
 use coracle_api::{Object, ObjectKey, Response};
-use coracle_base::{Instant, human_duration};
+use coracle_base::{Instant, OrderBy as _, human_duration};
 use coracle_store::View;
 
 use crate::object::{notice, value_of, warning};
@@ -112,7 +112,7 @@ impl Controller for ScaleToZeroController {
             .values_mut()
             .filter(|timer| Some(timer.end) <= self.last_query)
             .collect();
-        due.sort_by_key(|timer| timer.end);
+        due.order_by_key(|timer| timer.end);
         let serve = |timer: &mut Timer| {
             timer.idle_times = Some(Arc::clone(&idle_times));
             timer.scaled.key.clone()

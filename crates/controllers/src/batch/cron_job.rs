@@ -16,7 +16,7 @@ use coracle_api::resources::{CRON_JOB, CRON_JOBS, JOB, JOBS};
 use coracle_api::typed::{Condition, CronJob, CronJobSpec, Job, ObjectReference, seconds};
 use coracle_api::workload::cron::{Schedule, Zone};
 use coracle_api::{Object, ObjectKey};
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, OrderBy as _, Timestamp};
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -158,7 +158,7 @@ fn jobs_of<'a>(view: &'a View, owner: &Object) -> BTreeMap<&'a str, OwnedJob<'a>
                 },
             ))
         })
-        .collect()
+        .collect_map()
 }
 
 struct Round<'a> {
@@ -239,7 +239,7 @@ impl<'a> Round<'a> {
                 .rev()
                 .filter(|job| job.end() == Some(end) && job.stays())
                 .collect();
-            jobs.sort_by_cached_key(|job| Reverse(Job(&job.value).status().start_time()));
+            jobs.order_by_key(|job| Reverse(Job(&job.value).status().start_time()));
             surplus.extend(jobs.into_iter().skip(limit));
         }
         // If the Job of an unrecorded run were deleted, that run would start again.

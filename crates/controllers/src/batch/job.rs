@@ -13,13 +13,12 @@ mod tally;
 mod tests;
 mod verdict;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{JOB, JOBS, NAMESPACES, PODS};
 use coracle_api::typed::Job;
 use coracle_api::{Object, ObjectKey, Uid};
-use coracle_base::{Rng, Timestamp};
+use coracle_base::{LookupMap, Rng, Timestamp};
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -56,7 +55,7 @@ struct Progress {
 #[derive(Debug)]
 pub(crate) struct JobController {
     rng: Rng,
-    progress: BTreeMap<ObjectKey, Progress>,
+    progress: LookupMap<ObjectKey, Progress>,
 }
 
 impl JobController {
@@ -64,7 +63,7 @@ impl JobController {
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
             rng,
-            progress: BTreeMap::new(),
+            progress: LookupMap::default(),
         }
     }
 }

@@ -9,6 +9,7 @@ use coracle_api::cluster::aggregation::CONTENT_REMAINING;
 use coracle_api::resources::{API_SERVICES, KEY_VALUES, NAMESPACE, NAMESPACES, PODS};
 use coracle_api::typed::Namespace;
 use coracle_api::{GroupResource, Object, ObjectKey};
+use coracle_base::OrderBy as _;
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -167,7 +168,7 @@ impl Content {
         resources.retain(|resource| {
             registry.is_reserved(&resource.group) || registry.by_group_resource(resource).is_some()
         });
-        resources.sort_by_key(|resource| *resource != PODS);
+        resources.order_by_key(|resource| *resource != PODS);
         for resource in resources {
             let count = view.count(&resource, Some(namespace));
             if count == 0 {

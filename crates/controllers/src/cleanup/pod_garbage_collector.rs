@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Object, ObjectKey, Uid};
-use coracle_base::{Instant, Timestamp};
+use coracle_base::{Instant, LookupMap, Timestamp};
 use coracle_store::View;
 use serde_json::json;
 
@@ -26,9 +26,9 @@ pub(crate) struct PodGarbageCollector {
     terminated_max: usize,
     /// The terminated pods, oldest first.
     terminated: BTreeMap<(Option<Timestamp>, ObjectKey), Option<Uid>>,
-    created: BTreeMap<ObjectKey, Option<Timestamp>>,
+    created: LookupMap<ObjectKey, Option<Timestamp>>,
     /// For each missing node that pods refer to, the time when it was first found missing.
-    missing: BTreeMap<String, Instant>,
+    missing: LookupMap<String, Instant>,
 }
 
 impl Default for PodGarbageCollector {
@@ -43,8 +43,8 @@ impl PodGarbageCollector {
         Self {
             terminated_max,
             terminated: BTreeMap::new(),
-            created: BTreeMap::new(),
-            missing: BTreeMap::new(),
+            created: LookupMap::default(),
+            missing: LookupMap::default(),
         }
     }
 

@@ -11,7 +11,7 @@ use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICE, SERVICES};
 use coracle_api::typed::{Endpoint, EndpointSlice, SERVICE_NAME_LABEL, Service};
 use coracle_api::well_known::{HEADLESS_LABEL, ZONE_LABEL};
 use coracle_api::{Object, ObjectKey};
-use coracle_base::Rng;
+use coracle_base::{Collect as _, LookupMap, Rng};
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 pub(crate) struct EndpointSliceController {
     rng: Rng,
     /// Only Services with a full slice have an entry.
-    unchanged: BTreeMap<ObjectKey, UnchangedSlices>,
+    unchanged: LookupMap<ObjectKey, UnchangedSlices>,
 }
 
 impl EndpointSliceController {
@@ -40,7 +40,7 @@ impl EndpointSliceController {
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
             rng,
-            unchanged: BTreeMap::new(),
+            unchanged: LookupMap::default(),
         }
     }
 }
@@ -82,7 +82,7 @@ impl Controller for EndpointSliceController {
         };
         let actions = plan.actions(&pods, &mut self.rng);
         let existing = plan.existing();
-        let changed: BTreeSet<&ObjectKey> = actions.iter().map(Action::target).collect();
+        let changed: BTreeSet<&ObjectKey> = actions.iter().map(Action::target).collect_set();
         for slice in existing
             .iter()
             .filter(|slice| !changed.contains(slice.object.key()))
@@ -239,7 +239,7 @@ impl Plan<'_> {
     ) {
         let uid = |endpoint: &Value| Endpoint(endpoint).target_ref().uid().to_owned();
         let mut desired: BTreeMap<String, Value> =
-            endpoints.iter().map(|e| (uid(e), e.clone())).collect();
+            endpoints.iter().map(|e| (uid(e), e.clone())).collect_map();
         for slice in &mut slices {
             let stay = EndpointSlice(&slice.value)
                 .endpoints()

@@ -8,6 +8,7 @@ use coracle_api::resources::{ENDPOINTS, ENDPOINTS_KIND, PODS, SERVICES};
 use coracle_api::typed::{Endpoints, Service};
 use coracle_api::well_known::{ENDPOINTS_MANAGED_BY_LABEL, HEADLESS_LABEL};
 use coracle_api::{Object, ObjectKey};
+use coracle_base::OrderBy as _;
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -191,10 +192,10 @@ fn subsets(service: &Object, value: Service<'_>, pods: &[PodEntry]) -> (Vec<Valu
         .collect();
     let truncated = pods.len() > ADDRESSES_MAX;
     if truncated {
-        pods.sort_by_key(|entry| !entry.pod.is_ready());
+        pods.order_by_key(|entry| !entry.pod.is_ready());
         pods.truncate(ADDRESSES_MAX);
     }
-    pods.sort_by(|a, b| a.pod.status.pod_ip.cmp(&b.pod.status.pod_ip));
+    pods.order_by(|a, b| a.pod.status.pod_ip.cmp(&b.pod.status.pod_ip));
     let mut groups: BTreeMap<String, Group> = BTreeMap::new();
     for entry in pods {
         let mut ports = service::ports(value, &entry.pod);

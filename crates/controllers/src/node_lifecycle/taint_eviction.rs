@@ -8,7 +8,7 @@ use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::{Node, seconds};
 use coracle_api::workload::taint::{Taint, Toleration, tolerations_of};
 use coracle_api::{Object, ObjectKey, Uid};
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, LookupMap, Timestamp};
 use coracle_store::View;
 use serde_json::json;
 
@@ -20,7 +20,7 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 #[derive(Debug, Default)]
 pub(crate) struct TaintEvictionController {
     /// The pods with a pending eviction, kept so that a cancellation can be reported.
-    waiting: BTreeMap<ObjectKey, Waiting>,
+    waiting: LookupMap<ObjectKey, Waiting>,
 }
 
 /// A pod whose tolerations will expire.
@@ -130,7 +130,7 @@ fn first_seen(
             let seen = before.and_then(|before| before.first_seen.get(&taint.key));
             (taint.key.clone(), seen.copied().unwrap_or(now))
         })
-        .collect()
+        .collect_map()
 }
 
 /// Returns the time at which to evict a pod. `None` means never, as for a toleration without

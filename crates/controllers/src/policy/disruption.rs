@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_api::resources::{POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS};
 use coracle_api::typed::{FromJson, PodDisruptionBudget, PodDisruptionBudgetSpec};
 use coracle_api::{ObjectKey, OwnerReference};
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use coracle_store::View;
 use serde_json::{Map, Value, json};
 
@@ -201,11 +201,11 @@ fn counts(
             &owner.name,
         )
     };
-    let owners: BTreeMap<_, _> = pods
+    let owners = pods
         .iter()
         .filter_map(|pod| pod.object.metadata().controller())
         .map(|one| (&one.uid, one))
-        .collect();
+        .collect_map();
     let mut sizes = BTreeMap::new();
     for owner in owners.into_values() {
         let own = scale_of(owner)?;

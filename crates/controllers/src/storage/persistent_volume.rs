@@ -9,7 +9,6 @@ mod claim;
 mod provision;
 mod volume;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::resources::{
@@ -18,6 +17,7 @@ use coracle_api::resources::{
 use coracle_api::storage::{self, PROVISIONED_BY, attribute};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
+use coracle_base::LookupMap;
 use coracle_store::View;
 
 use super::scope::{DATABASE_PREFIX, WORKLOADS};
@@ -29,7 +29,7 @@ use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 pub(crate) struct PersistentVolumeController {
     /// The last Events of each waiting object, so that they are not repeated on every change to a
     /// node or class.
-    reported: BTreeMap<ObjectKey, Vec<Action>>,
+    reported: LookupMap<ObjectKey, Vec<Action>>,
 }
 
 impl Controller for PersistentVolumeController {

@@ -18,7 +18,7 @@ use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::well_known::CONTROL_PLANE_ROLE;
 use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Object, ObjectKey};
-use coracle_base::{Instant, Now};
+use coracle_base::{Instant, Now, OrderBy as _};
 use coracle_store::View;
 use coracle_volume::placement::{
     COPIES, CopyState, Demand, NodeState, Observed, Outage, Placement,
@@ -217,7 +217,7 @@ fn pods_of<'a>(view: &'a View, claim: &ObjectKey) -> Vec<&'a Arc<Object>> {
         .list(&PODS, Some(&claim.namespace))
         .filter(|pod| uses(pod, claim) && is_running(pod))
         .collect();
-    pods.sort_by_key(|pod| pod.metadata().creation_timestamp);
+    pods.order_by_key(|pod| pod.metadata().creation_timestamp);
     pods
 }
 

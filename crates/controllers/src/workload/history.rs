@@ -9,6 +9,7 @@ use std::sync::Arc;
 use coracle_api::resources::CONTROLLER_REVISIONS;
 use coracle_api::typed::{ControllerRevision, Workload};
 use coracle_api::{Object, ObjectKey, canonical_json};
+use coracle_base::OrderBy as _;
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -96,7 +97,7 @@ impl History {
         if !adoptions.is_empty() {
             return Err(adoptions);
         }
-        revisions.sort_by_key(Revision::number);
+        revisions.order_by_key(Revision::number);
         let mut template = Workload(set.value).spec().template().json().clone();
         // Revisions store the template with this directive, so that an undo replaces the template
         // instead of merging it.

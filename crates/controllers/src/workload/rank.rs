@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Object;
-use coracle_base::Timestamp;
+use coracle_base::{OrderBy as _, Timestamp};
 
 use crate::Context;
 use crate::pod::PodEntry;
@@ -27,7 +27,7 @@ pub(crate) fn pods_to_delete(
 ) -> Vec<PodEntry> {
     let neighbors = neighbors(context, set);
     let mut ranked: Vec<&PodEntry> = active.iter().collect();
-    ranked.sort_by_cached_key(|entry| {
+    ranked.order_by_key(|entry| {
         let pod = &entry.pod;
         let metadata = entry.object.metadata();
         let together = neighbors

@@ -8,6 +8,7 @@ use coracle_api::events::incident::is_incident;
 use coracle_api::resources::{EVENTS, PODS};
 use coracle_api::typed::PodStatus;
 use coracle_api::{Object, ObjectKey};
+use coracle_base::OrderBy as _;
 use coracle_store::View;
 use serde_json::Value;
 
@@ -95,7 +96,7 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
             && !is_incident(event)
     };
     let mut warnings: Vec<_> = view.list(&EVENTS, None).filter(concerns).collect();
-    warnings.sort_by_key(|event| event.revision());
+    warnings.order_by_key(|event| event.revision());
     lines.extend(warnings.iter().rev().take(LISTED_MAX).map(|event| {
         let kind = event.attribute("involvedObject.kind");
         let name = event.attribute("involvedObject.name");

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use axum::body::Body;
 use coracle_api::typed::Pod;
 use coracle_api::{Object, ObjectKey, Response};
-use coracle_base::Timestamp;
+use coracle_base::{OrderBy as _, Timestamp};
 use coracle_member::member_set::Connector;
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use futures_util::future::BoxFuture;
@@ -139,7 +139,7 @@ impl Logs {
                 lines.push(line?);
             }
         }
-        lines.sort_by_key(|line| line.time);
+        lines.order_by_key(|line| line.time);
         Ok(lines)
     }
 

@@ -7,6 +7,7 @@ use coracle_api::resources::{
     STATEFUL_SETS,
 };
 use coracle_api::{GroupResource, Object, ObjectKey, Registry, Resource};
+use coracle_base::OrderBy as _;
 use coracle_member::member_set::Connector;
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_store::View;
@@ -80,7 +81,7 @@ pub(crate) fn dependents(
         .filter(|object| object.key().namespace == owner.key().namespace)
         .cloned()
         .collect();
-    owned.sort_by(|left, right| left.key().cmp(right.key()));
+    owned.order_by(|left, right| left.key().cmp(right.key()));
     owned
 }
 

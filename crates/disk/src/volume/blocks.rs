@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_base::OrderBy as _;
 use coracle_volume::{BLOCK_BYTES, Block, NeededBlocks, PAGE_BYTES, Piece, Tree};
 use parking_lot::{Mutex, RwLock};
 
@@ -242,7 +243,7 @@ impl Blocks {
             .filter(|(_, pages)| pages.iter().any(must_move));
         let mut beyond: Vec<Block> = beyond.map(|(block, _)| *block).collect();
         // Blocks that were neighbors in the file stay so.
-        beyond.sort_by_cached_key(|block| index[block].first().copied());
+        beyond.order_by_key(|block| index[block].first().copied());
         drop(index);
         // A page that several blocks share moves only once.
         let mut moved: BTreeMap<Page, Page> = BTreeMap::new();

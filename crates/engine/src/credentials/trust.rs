@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::{Revision, Status};
+use coracle_base::Collect as _;
 use coracle_raft::{MemberId, Membership};
 use coracle_store::{Precondition, Transaction, View};
 use serde::{Deserialize, Serialize};
@@ -115,7 +116,7 @@ impl<K: Keys> Trust<K> {
         let administrators = MemberRecord::all(view)
             .into_iter()
             .filter_map(valid_token)
-            .collect();
+            .collect_map();
         Ok(Self {
             administrators,
             revocations: revocations.unwrap_or_default(),

@@ -8,7 +8,6 @@ mod entry;
 mod task;
 mod unused;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::cluster::images::{
@@ -17,7 +16,7 @@ use coracle_api::cluster::images::{
 use coracle_api::resources::NODES;
 use coracle_api::typed::Node;
 use coracle_api::{Attributes, Object, ObjectKey, Revision, canonical_json};
-use coracle_base::Instant;
+use coracle_base::{Instant, LookupMap};
 use coracle_controllers::Watch;
 use coracle_scheduler::NodeRuntimes;
 use coracle_store::{Precondition, Transaction, View, Write};
@@ -245,7 +244,7 @@ pub struct ImageCall {
 pub struct ImageCopies {
     node: String,
     /// For each entry, its last revision and since when it has had too few copies.
-    seen: BTreeMap<ObjectKey, (Revision, Option<Instant>)>,
+    seen: LookupMap<ObjectKey, (Revision, Option<Instant>)>,
 }
 
 impl ImageCopies {
@@ -256,7 +255,7 @@ impl ImageCopies {
     pub fn new(node: String) -> Self {
         Self {
             node,
-            seen: BTreeMap::new(),
+            seen: LookupMap::default(),
         }
     }
 

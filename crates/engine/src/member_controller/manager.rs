@@ -1,13 +1,12 @@
 //! The state machine that runs one [`MemberController`]: its watches, its queue, its backoff, and
 //! the reconciles that are waiting for the driver.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::{ObjectKey, Request, Response, Revision};
-use coracle_base::{Backoff, Instant};
+use coracle_base::{Backoff, Instant, LookupMap};
 use coracle_controllers::{Queue, QueueStatistics, Watch, Watched};
 use coracle_store::View;
 use tracing::Span;
@@ -66,7 +65,7 @@ pub struct MemberManager<C: MemberController> {
     queue: Queue,
     /// The revision and the leadership of the last step.
     seen: Option<(Revision, bool)>,
-    running: BTreeMap<ObjectKey, (Span, Waiting<C>)>,
+    running: LookupMap<ObjectKey, (Span, Waiting<C>)>,
 }
 
 impl<C: MemberController> MemberManager<C> {
@@ -77,7 +76,7 @@ impl<C: MemberController> MemberManager<C> {
             watches: C::watches().into(),
             queue: Queue::default(),
             seen: None,
-            running: BTreeMap::new(),
+            running: LookupMap::default(),
         }
     }
 

@@ -1,11 +1,10 @@
 //! Starts a stopped Deployment for a connection that this member holds. The write passes the API,
 //! so admission applies.
 
-use std::collections::BTreeMap;
-
 use coracle_api::annotations::scale_to_zero::{COMPONENT, Scaled};
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::{Method, ObjectKey, Request, UserInfo};
+use coracle_base::LookupMap;
 use coracle_controllers::Watch;
 
 use super::{Context, MemberController, Requeue, Step};
@@ -26,7 +25,7 @@ pub struct StartEnded {
 #[derive(Debug, Default)]
 pub struct ScaleFromZero {
     /// The number of failed attempts for each scale-up in progress.
-    failures: BTreeMap<ObjectKey, u32>,
+    failures: LookupMap<ObjectKey, u32>,
 }
 
 impl ScaleFromZero {

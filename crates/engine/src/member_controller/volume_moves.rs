@@ -10,7 +10,7 @@
 
 mod replicated;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use coracle_api::storage::{
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
+use coracle_base::LookupMap;
 use coracle_controllers::Watch;
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
@@ -66,7 +67,7 @@ pub struct VolumeMoves {
     /// The volumes whose directories `snapshot restore` created on this node, until the node has
     /// taken them over.
     restored: BTreeSet<String>,
-    running: BTreeMap<ObjectKey, Progress>,
+    running: LookupMap<ObjectKey, Progress>,
 }
 
 /// The node's progress on a move.
@@ -116,7 +117,7 @@ impl VolumeMoves {
         Self {
             node,
             restored,
-            running: BTreeMap::new(),
+            running: LookupMap::default(),
         }
     }
 

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_base::Instant;
+use coracle_base::{Collect as _, Instant};
 use coracle_raft::{MemberId, MemberKind, Membership, MembershipChange, PeerStatus, Status};
 
 use crate::membership::members::{MemberRecord, Wants};
@@ -255,7 +255,7 @@ impl Group<'_> {
             chosen
                 .into_iter()
                 .map(|id| (id, MemberKind::Voter))
-                .collect(),
+                .collect_map(),
         )))
     }
 

@@ -6,6 +6,7 @@
 //! long time, so that peers can notify it of its removal. IDs are never reused.
 
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, canonical_json};
+use coracle_base::OrderBy as _;
 use coracle_raft::{MemberId, MemberKind, Membership};
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
@@ -72,7 +73,7 @@ impl MemberRecord {
             .list(&MEMBERS, None)
             .filter_map(|object| Self::read(object))
             .collect();
-        all.sort_by_key(|record| record.id);
+        all.order_by_key(|record| record.id);
         all
     }
 
@@ -117,9 +118,7 @@ impl MemberRecord {
             record.id != highest && group.kind_of(record.id) == MemberKind::Outside
         });
         // The removal is a record's last write, so its revision orders the removals.
-        removed.sort_by_cached_key(|record| {
-            view.object(&key(record.id)).map(|object| object.revision())
-        });
+        removed.order_by_key(|record| view.object(&key(record.id)).map(|object| object.revision()));
         let writes: Vec<Write> = removed
             .iter()
             .take(surplus)

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_base::LookupMap;
 use coracle_raft::{MemberId, Membership};
 use coracle_store::View;
 use serde::{Deserialize, Serialize};
@@ -84,7 +85,7 @@ pub struct PeerTable {
     /// The incarnation of this member's state; `None` until it has a state.
     incarnation: Option<String>,
     /// The incarnation that each peer named in its last [`HandshakeResponse`].
-    peer_incarnations: BTreeMap<MemberId, String>,
+    peer_incarnations: LookupMap<MemberId, String>,
 }
 
 impl PeerTable {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use coracle_api::cluster::fake_node::FakeState;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Object, ObjectKey, Revision, WatchEvent};
-use coracle_base::Instant;
+use coracle_base::{Collect as _, Instant};
 use coracle_node::fake::Script;
 use coracle_node::{Capacity, Input, NodeAgent, NodeConfig};
 use coracle_store::View;
@@ -109,12 +109,12 @@ impl NodeSet {
                 .iter()
                 .filter_map(|change| change.new.as_ref().or(change.old.as_ref()))
                 .map(name_of)
-                .collect(),
+                .collect_set(),
             _ => view
                 .list(&NODES, None)
                 .map(name_of)
                 .chain(self.nodes.keys().cloned())
-                .collect(),
+                .collect_set(),
         };
         for name in names {
             let there = view.object(&ObjectKey::new(NODES, "", &name)).is_some();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Object;
-use coracle_base::{DelayQueue, Instant, Now};
+use coracle_base::{DelayQueue, Instant, LookupMap, Now, OrderBy as _};
 use coracle_node::NodeConfig;
 use coracle_node::fake::{FakeRuntime, Script};
 use coracle_runtime::{RuntimeCommand, RuntimeEvent};
@@ -15,7 +15,7 @@ use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 pub(super) struct FakeNode {
     runtime: FakeRuntime,
     due: DelayQueue<u64>,
-    events: BTreeMap<u64, RuntimeEvent>,
+    events: LookupMap<u64, RuntimeEvent>,
     next: u64,
 }
 
@@ -69,7 +69,7 @@ impl FakeNode {
         due.retain(|event| self.runtime.is_current(event));
         // List existing containers first. An agent would drop the overdue exit of a container that
         // it does not know yet.
-        due.sort_by_key(|event| !matches!(event, RuntimeEvent::Existing(_)));
+        due.order_by_key(|event| !matches!(event, RuntimeEvent::Existing(_)));
         due
     }
 

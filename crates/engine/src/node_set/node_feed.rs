@@ -13,6 +13,7 @@ use coracle_api::resources::{
     SECRETS, SERVICES,
 };
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision, WatchEvent, storage};
+use coracle_base::LookupMap;
 use coracle_store::{Change, View};
 use serde_json::Value;
 
@@ -55,7 +56,7 @@ pub struct NodeFeed {
 #[derive(Debug, Default)]
 struct Interests {
     counts: BTreeMap<ObjectKey, usize>,
-    by_pod: BTreeMap<ObjectKey, PodReferences>,
+    by_pod: LookupMap<ObjectKey, PodReferences>,
     wants_services: bool,
 }
 

@@ -19,6 +19,7 @@ use coracle_api::typed::PersistentVolume;
 use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, OS_LABEL, WORKER_ROLE};
 use coracle_api::{Method, Object, ObjectKey, Reason, Request, Status, Uid, UserInfo};
 use coracle_apiserver::{Ranges, ServerOptions};
+use coracle_base::OrderBy as _;
 use coracle_runtime::{FUNCTIONS_ANNOTATION, HOST_SERVICE_LABEL};
 use coracle_store::{Transaction, View};
 use serde_json::{Value, json};
@@ -420,7 +421,7 @@ pub fn needs_image(view: &View, node: &str, name: &str) -> bool {
     let key = ClusterImage::key(name);
     // Decoding is what takes the time, and the pod that needs the image is usually still pending.
     let mut pods: Vec<_> = view.indexed(&PODS, NODE_NAME, node).collect();
-    pods.sort_by_key(|pod| pod.attribute("status.phase") != "Pending");
+    pods.order_by_key(|pod| pod.attribute("status.phase") != "Pending");
     pods.into_iter().any(|pod| needs_of(pod).contains(&key))
 }
 

@@ -1,10 +1,11 @@
 //! CSIDrivers, CSINodes, CSIStorageCapacities and VolumeAttachments. They are only stored: no node
 //! calls a CSI driver.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use coracle_api::Status;
 use coracle_api::json::{items, set, text};
+use coracle_base::Collect as _;
 use serde_json::{Value, json};
 
 use crate::rules::Check::{
@@ -210,10 +211,10 @@ fn check_topology_keys(driver: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// Drivers may be added and removed, but only `allocatable` may change on an existing driver.
 fn check_node_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let before: BTreeMap<_, _> = items(old, "drivers")
+    let before = items(old, "drivers")
         .iter()
         .map(|driver| (text(driver, "name"), driver))
-        .collect();
+        .collect_map();
     for driver in items(spec, "drivers") {
         if before.get(text(driver, "name")).is_some_and(|old| {
             ["nodeID", "topologyKeys"]

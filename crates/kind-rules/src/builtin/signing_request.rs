@@ -1,7 +1,6 @@
 //! CertificateSigningRequests: the requesting user, approval, and the permissions to approve and
 //! sign. The driver does the signing.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Status;
@@ -9,7 +8,7 @@ use coracle_api::codec::pem::{self, Block};
 use coracle_api::json::{items, items_mut, restore, set, text};
 use coracle_api::resources::CERTIFICATE_SIGNING_REQUESTS;
 use coracle_api::well_known::API_SERVER_CLIENT_SIGNER;
-use coracle_base::{Now, human_duration};
+use coracle_base::{Collect as _, Now, human_duration};
 use serde_json::{Value, json};
 
 use crate::authorize::{Attributes, ResourceAttributes};
@@ -187,10 +186,10 @@ impl Strategy for SigningRequestStrategy {
             "status" => restore_approval_conditions(status, before),
             _ => return Ok(()),
         }
-        let known: BTreeMap<_, _> = items(before, "conditions")
+        let known = items(before, "conditions")
             .iter()
             .map(|one| (text(one, "type"), one))
-            .collect();
+            .collect_map();
         let now = Value::from(context.now.wall.rfc3339());
         for one in items_mut(status, "conditions") {
             let unchanged = known

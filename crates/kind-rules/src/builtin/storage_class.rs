@@ -1,11 +1,11 @@
 //! StorageClasses and VolumeAttributesClasses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use coracle_api::Status;
 use coracle_api::json::{include, items, text};
 use coracle_api::well_known::VAC_PROTECTION_FINALIZER;
-use coracle_base::Now;
+use coracle_base::{Collect as _, Now};
 use serde_json::Value;
 
 use crate::rules::Check::{
@@ -121,15 +121,15 @@ fn check_topologies(terms: &Value, path: &FieldPath, causes: &mut Causes) {
     let terms = terms.as_array().map_or(&[][..], Vec::as_slice);
     let mut seen = BTreeSet::new();
     for (index, term) in terms.iter().enumerate() {
-        let labels: BTreeMap<&str, BTreeSet<_>> = items(term, "matchLabelExpressions")
+        let labels = items(term, "matchLabelExpressions")
             .iter()
             .map(|one| {
                 (
                     text(one, "key"),
-                    items(one, "values").iter().map(Value::as_str).collect(),
+                    items(one, "values").iter().map(Value::as_str).collect_set(),
                 )
             })
-            .collect();
+            .collect_map();
         // Kubernetes also reports an empty term as a duplicate, both of itself and of the next
         // term.
         let repeats = if labels.is_empty() {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use coracle_api::json::{entries, items, text};
 use coracle_api::schema::ListType;
 use coracle_api::write_canonical_json;
+use coracle_base::Collect as _;
 use coracle_cel::Pattern;
 use serde_json::{Number, Value};
 
@@ -183,7 +184,7 @@ impl Node {
     pub(super) fn of(schema: &Value) -> Self {
         let properties: BTreeMap<String, Self> = entries(schema, "properties")
             .map(|(name, property)| (name.clone(), Self::of(property)))
-            .collect();
+            .collect_map();
         let kind = text(schema, "type");
         let kind = TYPES
             .into_iter()

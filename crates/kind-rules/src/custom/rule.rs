@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use coracle_api::Cause;
 use coracle_api::json::{items, text};
 use coracle_api::schema::ListType;
+use coracle_base::OrderBy as _;
 use coracle_cel::{CompileError, Env, Error, Input, Program, Type};
 use serde_json::Value;
 
@@ -115,7 +116,7 @@ impl Compiler {
             },
         );
         if self.total > SCHEMA_COST_MAX {
-            self.expensive.sort_by_key(|(cost, _)| Reverse(*cost));
+            self.expensive.order_by_key(|(cost, _)| Reverse(*cost));
             for (_, path) in self.expensive.iter().take(4) {
                 let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
                 self.causes.forbidden(path, detail);

@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 
 use coracle_api::schema::{Field, Schema, Shape, Type, TypeId};
+use coracle_base::OrderBy as _;
 use serde_json::Value;
 
 use super::field::Shown;
@@ -100,11 +101,11 @@ fn ordered(of: &Type) -> Vec<&Field> {
     let mut fields: Vec<&Field> = of.fields.values().collect();
     match ORDERS.iter().find(|(name, _)| *name == of.name) {
         Some((_, order)) => {
-            fields.sort_by_key(|field| order.iter().position(|name| *name == field.name));
+            fields.order_by_key(|field| order.iter().position(|name| *name == field.name));
         }
         // Protobuf numbers usually follow the order of declaration. Fields without a number go
         // last.
-        None => fields.sort_by_key(|field| (field.proto_number == 0, field.proto_number)),
+        None => fields.order_by_key(|field| (field.proto_number == 0, field.proto_number)),
     }
     fields
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use coracle_api::resources::{PODS, REPLICA_SETS, SERVICES};
 use coracle_api::typed::{Pod, Service, Workload};
 use coracle_api::{Fields, LabelSelector, Object, ObjectKey, Uid};
+use coracle_base::Collect as _;
 use coracle_member_handle::lost_containers::LostContainers;
 use coracle_store::View;
 use serde::Deserialize;
@@ -97,7 +98,7 @@ fn misses_a_pod(view: &View, service: &Arc<Object>, pods: &[&Arc<Object>]) -> bo
         return false;
     }
     let endpoints = ready_endpoints(view, service.key());
-    let listed: BTreeSet<&Uid> = endpoints.iter().map(|endpoint| &endpoint.pod).collect();
+    let listed: BTreeSet<&Uid> = endpoints.iter().map(|endpoint| &endpoint.pod).collect_set();
     selected.any(|pod| {
         let uid = pod.metadata().uid.as_ref();
         uid.is_some_and(|uid| !listed.contains(uid)) && is_ready(pod)

@@ -9,6 +9,7 @@ use std::fmt::Write as _;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use coracle_base::OrderBy as _;
 use coracle_member_handle::clock::Clock;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -128,7 +129,7 @@ impl Burst {
             self.took.as_secs_f32()
         );
         let mut names: Vec<_> = self.by_name.iter().collect();
-        names.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
+        names.order_by_key(|(_, count)| std::cmp::Reverse(**count));
         for (name, count) in names.into_iter().take(NAMES_SHOWN) {
             let _ = writeln!(text, "{count:>9}  {name}");
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coracle_base::Collect as _;
 use coracle_node_driver::node::MachineFaults;
 use coracle_peers::Peers;
 use coracle_raft::MemberId;
@@ -16,7 +17,7 @@ pub(super) fn start(process: &Process, member: &mut Member, disk: &NodeDisk) -> 
     let members = process.members().map(|id| (process.name_of(id), id));
     let links = Links {
         own: member.id,
-        members: members.collect(),
+        members: members.collect_map(),
         peers: Arc::clone(&process.peers),
         faults: Arc::clone(&process.nodes.machine_faults),
     };

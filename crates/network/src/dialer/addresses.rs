@@ -1,12 +1,13 @@
 //! Indexes Services and nodes by address. The indexes update lazily, so a lookup pays only for the
 //! changes since the previous one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use coracle_api::resources::{NODES, SERVICES};
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision};
+use coracle_base::LookupMap;
 use coracle_store::View;
 use parking_lot::Mutex;
 
@@ -103,9 +104,9 @@ impl Addresses {
 struct Index {
     /// The revision that `owners` is complete for.
     seen: Option<Revision>,
-    owners: BTreeMap<IpAddr, BTreeSet<ObjectKey>>,
+    owners: LookupMap<IpAddr, BTreeSet<ObjectKey>>,
     /// The reverse of `owners`, so that a removal decodes nothing.
-    owned: BTreeMap<ObjectKey, Vec<IpAddr>>,
+    owned: LookupMap<ObjectKey, Vec<IpAddr>>,
 }
 
 impl Index {

@@ -9,6 +9,7 @@ use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
 use coracle_api::typed::{self, SERVICE_NAME_LABEL};
 use coracle_api::well_known::ZONE_LABEL;
 use coracle_api::{Object, ObjectKey, Revision, Uid};
+use coracle_base::Collect as _;
 use coracle_store::View;
 use serde::Deserialize;
 
@@ -524,7 +525,7 @@ pub(crate) fn ready_on(view: &View, key: &ObjectKey, node: &str) -> usize {
     let here: std::collections::BTreeSet<IpAddr> = found
         .filter(|found| found.listed.is_ready() && found.node() == Some(node))
         .map(|found| found.endpoint.address)
-        .collect();
+        .collect_set();
     here.len()
 }
 

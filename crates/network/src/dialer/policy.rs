@@ -11,6 +11,7 @@ use std::sync::Arc;
 use coracle_api::cluster::overflow;
 use coracle_api::resources::{NAMESPACES, NETWORK_POLICIES, PODS};
 use coracle_api::{LabelSelector, Object, ObjectKey, Uid};
+use coracle_base::Collect as _;
 use coracle_store::View;
 use serde::Deserialize;
 use serde_json::Value;
@@ -452,7 +453,7 @@ fn open(
             .and_then(|address| address.to_string().parse::<Ipv4Addr>().ok())
     };
     let peers =
-        (!selectors.is_empty()).then(|| (pods.iter().filter_map(address).collect(), blocks));
+        (!selectors.is_empty()).then(|| (pods.iter().filter_map(address).collect_set(), blocks));
     let Some(ports) = rule.ports.as_ref().filter(|ports| !ports.is_empty()) else {
         openings.push(Opening { peers, ports: None });
         return;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{NAMESPACES, NETWORK_POLICIES, PODS};
 use coracle_api::{ObjectKey, Revision};
+use coracle_base::Collect as _;
 use coracle_store::View;
 
 use crate::dialer::{self, Opening, Protocol};
@@ -183,9 +184,9 @@ impl Unenforced {
         }
         let bridge = super::own_bridge(view, &self.plane.node);
         let here = |address: IpAddr| bridge.is_some_and(|bridge| bridge.contains(address));
-        let policies: BTreeSet<ObjectKey> = dialer::pods_in(view, here)
+        let policies = dialer::pods_in(view, here)
             .flat_map(|(pod, _)| dialer::about(view, pod).cloned().collect::<Vec<_>>())
-            .collect();
+            .collect_set();
         let mut reported = BTreeSet::new();
         for key in policies {
             let Some(policy) = view.object(&key) else {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_api::ingress::{CLASS_ANNOTATION, Hosts, host_is_taken, wildcard_of};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, SECRETS, SERVICES};
 use coracle_api::{ObjectKey, Uid};
+use coracle_base::{Collect as _, OrderBy as _};
 use coracle_store::View;
 use coracle_telemetry::HttpMonitor;
 use serde::Deserialize;
@@ -171,7 +172,7 @@ impl Routes {
         for host in routes.hosts.values_mut() {
             // Exact paths first, then the longest. The sort is stable, so the older rule wins a
             // tie.
-            host.sort_by_key(|route| {
+            host.order_by_key(|route| {
                 (
                     std::cmp::Reverse(route.is_exact),
                     std::cmp::Reverse(route.path.len()),
@@ -396,7 +397,7 @@ impl Routes {
     /// Reports the Ingresses without an existing class, and the parameters of Coracle's classes.
     /// Another controller's Ingresses get no Event.
     fn report_classes(&mut self, view: &View) {
-        let served: BTreeSet<&ObjectKey> = self.ingresses.iter().collect();
+        let served: BTreeSet<&ObjectKey> = self.ingresses.iter().collect_set();
         for object in view
             .list(&INGRESSES, None)
             .filter(|object| object.metadata().deletion_timestamp.is_none())

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_api::annotations::scale_to_zero::Scaled;
 use coracle_api::resources::{DEPLOYMENTS, SERVICES};
 use coracle_api::{ObjectKey, Revision};
+use coracle_base::Collect as _;
 use coracle_store::View;
 use serde_json::Value;
 
@@ -59,7 +60,7 @@ impl Index {
                 Some(changes) => changes
                     .into_iter()
                     .filter_map(|one| Some(one.new.or(one.old)?.key().clone()))
-                    .collect(),
+                    .collect_set(),
                 // Without a change history, recheck every Deployment, including indexed ones that
                 // may have been deleted.
                 None => view
@@ -67,7 +68,7 @@ impl Index {
                     .map(|one| one.key())
                     .chain(self.deployments.keys())
                     .cloned()
-                    .collect(),
+                    .collect_set(),
             };
         for key in changed {
             let old = self.deployments.remove(&key);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::SERVICES;
+use coracle_base::{Collect as _, OrderBy as _};
 use coracle_store::View;
 
 use crate::dialer::{Protocol, Service};
@@ -130,7 +131,7 @@ pub(super) fn desired(
         );
     }
     // Allocated node ports take precedence. The other ports go to the oldest Service.
-    wishes.sort_by(|(a, ..), (b, ..)| a.cmp(b));
+    wishes.order_by(|(a, ..), (b, ..)| a.cmp(b));
     let mut desired = DesiredPorts::default();
     for (_, host_port, behind) in wishes {
         match desired.host_ports.get(&host_port) {
@@ -163,7 +164,7 @@ fn requested_ports(
         .as_deref()
         .unwrap_or_default()
         .into();
-    let externals: BTreeSet<&IpAddr> = spec.external_ips.iter().flatten().collect();
+    let externals: BTreeSet<&IpAddr> = spec.external_ips.iter().flatten().collect_set();
     let mut wish = |address, port, protocol, behind, purpose| {
         let sources = match purpose {
             Purpose::LoadBalancer => Arc::clone(&ranges),

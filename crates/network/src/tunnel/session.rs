@@ -13,6 +13,7 @@ use axum::body::Body;
 use axum::extract::WebSocketUpgrade;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Reason, Status};
+use coracle_base::Collect as _;
 use coracle_runtime::{
     ByteReader, ByteWriter, OpenError, Resize, Session, SessionSpec, TerminalSize,
 };
@@ -318,7 +319,7 @@ async fn over_spdy(
     let by_stream: BTreeMap<u32, Channel> = channels
         .into_iter()
         .map(|(channel, stream)| (stream, channel))
-        .collect();
+        .collect_map();
     let pings = outgoing.clone();
     let frames = futures_util::stream::unfold(
         (decoder, incoming),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::{DIRECTORY, attribute};
 use coracle_api::typed::PersistentVolume;
-use coracle_base::wire;
+use coracle_base::{OrderBy as _, wire};
 use coracle_disk::{BackupPieces, BackupSections};
 use coracle_peers::transfer::{self, CHUNKS_MAX, Chunks};
 use coracle_store::View;
@@ -135,7 +135,7 @@ impl Writer {
         }
         for (canonical, version, mut holders) in copies.for_backup().await {
             // Try the nodes of this process first.
-            holders.sort_by_key(|node| copies.link.remote.has(node));
+            holders.order_by_key(|node| copies.link.remote.has(node));
             let mut contents = Err(PartError::NoHolder);
             for node in holders {
                 let sent = copies.contents(&node, &canonical, &version.checksum).await;
@@ -215,7 +215,7 @@ fn holders_of(value: &Value) -> Option<Vec<String>> {
     };
     let mut nodes: Vec<String> = placement.staying().map(|copy| copy.node.clone()).collect();
     // The writer's copy is the least likely to lag.
-    nodes.sort_by_key(|node| placement.writer_node() != Some(node.as_str()));
+    nodes.order_by_key(|node| placement.writer_node() != Some(node.as_str()));
     // A volume that has never had a writer is empty.
     (placement.epoch > 0).then_some(nodes)
 }

@@ -6,7 +6,7 @@ use std::fmt::{Display, Write as _};
 use coracle_api::typed::{Container, ContainerStatus, Pod};
 use coracle_api::{Reason, Response, Status, Uid};
 use coracle_apiserver::NodeUsage;
-use coracle_base::{Now, Timestamp};
+use coracle_base::{Collect as _, Now, Timestamp};
 use coracle_runtime::{HttpUsage, Usage};
 use coracle_store::View;
 use coracle_telemetry::prometheus;
@@ -241,9 +241,9 @@ fn summary<'a>(
         rates.map(|it| it.rates.cpu_nanos),
     );
     let rates = rates.iter().flat_map(|it| &it.containers);
-    let rates: BTreeMap<_, _> = rates
+    let rates = rates
         .map(|it| ((it.pod.as_str(), it.name.as_str()), it.rates.cpu_nanos))
-        .collect();
+        .collect_map();
     let pods = pods.map(|(pod, usage)| {
         let pod = Pod(&pod);
         let metadata = pod.metadata();

@@ -13,6 +13,7 @@ use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use cap_std::fs::Dir;
+use coracle_base::OrderBy as _;
 use coracle_disk::directories::{create_private_dir, remove_dir};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -220,7 +221,7 @@ fn walk(
                 waiting.push(inner);
             }
             // Sort in reverse, because the entries are popped from the end.
-            waiting[first..].sort_by(|a, b| b.cmp(a));
+            waiting[first..].order_by(|a, b| b.cmp(a));
             Ok(())
         };
         match step() {

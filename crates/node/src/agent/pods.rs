@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_api::resources::{PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES};
 use coracle_api::workload::taint::{Taint, UNREACHABLE, tolerations_of};
 use coracle_api::{Object, ObjectKey, Response, Uid};
-use coracle_base::{DelayQueue, Instant, Now};
+use coracle_base::{Collect as _, DelayQueue, Instant, Now, OrderBy as _};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
 
 use super::restarts::Restarts;
@@ -454,7 +454,7 @@ impl Pods {
         }
         let mut arrived: Vec<_> = std::mem::take(&mut self.arrived).into_iter().collect();
         // Admit the oldest pods first, in case not all of them fit.
-        arrived.sort_by(|(a, x), (b, y)| {
+        arrived.order_by(|(a, x), (b, y)| {
             (x.metadata().creation_timestamp, a).cmp(&(y.metadata().creation_timestamp, b))
         });
         for (uid, pod) in arrived {
@@ -508,7 +508,7 @@ impl Pods {
             .iter()
             .flatten()
             .map(|(id, _)| id.pod.clone())
-            .collect();
+            .collect_set();
         for uid in existing
             .into_iter()
             .filter(|uid| !self.workers.contains_key(uid))
@@ -527,7 +527,7 @@ impl Pods {
                 let by_id = containers
                     .into_iter()
                     .map(|container| (container.id.clone(), container));
-                self.existing.get_or_insert_with(|| by_id.collect());
+                self.existing.get_or_insert_with(|| by_id.collect_map());
             }
             RuntimeEvent::ImagePulling { pull } => {
                 let Some(known) = context.shared.pulls.get_mut(&pull) else {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_base::Instant;
+use coracle_base::{Instant, OrderBy as _};
 use coracle_runtime::{DiskUsage, RuntimeCommand, StoredImage};
 
 use crate::Signal;
@@ -138,7 +138,7 @@ impl ImageCollector {
             })
             .collect();
         // Remove the least recently used images first, and the oldest among equals.
-        unused.sort_by_key(|image| {
+        unused.order_by_key(|image| {
             self.known
                 .get(&image.id)
                 .map(|known| (known.last_used, known.first_seen, image.id.clone()))

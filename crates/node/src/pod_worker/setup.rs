@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::typed::{PodStatus, PortProtocol};
-use coracle_base::{Backoff, Instant};
+use coracle_base::{Backoff, Collect as _, Instant};
 use coracle_runtime::{
     HostPort, Namespaces, RuntimeCommand, RuntimeError, RuntimeKind, Sandbox as SandboxSpec,
     VolumeSource,
@@ -197,7 +197,7 @@ impl PodWorker {
             sysctls: security
                 .sysctls()
                 .map(|sysctl| (sysctl.name().into(), sysctl.value().into()))
-                .collect(),
+                .collect_map(),
             fs_group: security
                 .fs_group()
                 .and_then(|group| u32::try_from(group).ok()),

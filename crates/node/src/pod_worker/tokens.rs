@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::typed::ServiceAccountTokenProjection;
 use coracle_api::{Method, Request, Response, UserInfo};
-use coracle_base::{Instant, Now, Timestamp};
+use coracle_base::{Collect as _, Instant, Now, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -87,7 +87,7 @@ impl Tokens {
             )
         };
         Self {
-            by_key: saved.into_iter().map(token).collect(),
+            by_key: saved.into_iter().map(token).collect_map(),
         }
     }
 

@@ -40,6 +40,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::typed::Container;
+use coracle_base::Collect as _;
 use serde_json::Value;
 
 /// An optional capability of a runtime.
@@ -102,7 +103,7 @@ impl RuntimeFeature {
         Self::of_linux()
             .into_iter()
             .chain([Self::BlockDevices, Self::ResourceClaims, Self::Windows])
-            .collect()
+            .collect_set()
     }
 }
 

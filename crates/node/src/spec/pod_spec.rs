@@ -9,6 +9,7 @@ use coracle_api::resources::PODS;
 use coracle_api::typed::{Container, Pod, PodSpec, PodStatus, StringMap, seconds};
 use coracle_api::workload::pod::CONTAINER_LISTS;
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Revision, Uid};
+use coracle_base::Collect as _;
 use coracle_runtime::{PodMetadata, RunMode};
 use serde_json::Value;
 
@@ -259,7 +260,7 @@ impl PodView {
             .annotations()
             .entries()
             .map(|(key, value)| (key.into(), value.into()))
-            .collect();
+            .collect_map();
         PodMetadata {
             node: node.into(),
             labels: self.metadata().labels.clone(),

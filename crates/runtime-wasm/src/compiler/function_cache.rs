@@ -13,6 +13,7 @@ use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use coracle_base::Collect as _;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use wasmparser::{Parser, Payload};
@@ -92,7 +93,7 @@ impl Module {
             bytes: code.len(),
             engine: engine.to_owned(),
         };
-        sections.map(describe).collect()
+        sections.map(describe).collect_set()
     }
 }
 

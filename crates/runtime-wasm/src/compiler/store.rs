@@ -8,6 +8,7 @@ use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use coracle_base::Collect as _;
 use coracle_disk::{Sealer, directories};
 use parking_lot::Mutex;
 
@@ -178,7 +179,7 @@ impl CodeDirectory {
             Some((key.to_owned(), entry.metadata().ok()?.len()))
         };
         let mut sizes = self.sizes.lock();
-        *sizes = self.entries().filter_map(key_and_size).collect();
+        *sizes = self.entries().filter_map(key_and_size).collect_map();
         let digest = |key: &String| Some(format!("sha256:{}", key.split_once('-')?.0));
         sizes.keys().filter_map(digest).collect()
     }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coracle_base::OrderBy as _;
 use coracle_runtime::budget::{Budget, Resource};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -205,7 +206,7 @@ impl Unloader {
         self.has_too_many_in_use
             .store(is_too_many, Ordering::Relaxed);
 
-        idle.sort_by_key(|library| library.used_at);
+        idle.order_by_key(|library| library.used_at);
         let mut excess = total_weight(&idle).saturating_sub(self.idle_loaded_max);
         for mut library in idle {
             let unused_for = now.duration_since(library.used_at.unwrap_or(now));

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use coracle_base::OrderBy as _;
 use coracle_runtime::budget::{Ledger, Report, Resource, SpareMemory};
 use parking_lot::Mutex;
 
@@ -234,7 +235,7 @@ impl NodeMemory {
                 candidates.push((excess, used, account));
             }
         }
-        candidates.sort_by_key(|(excess, ..)| Reverse(*excess));
+        candidates.order_by_key(|(excess, ..)| Reverse(*excess));
         let largest_excess = candidates.first().map(|(excess, ..)| *excess);
         let recalled = self
             .spare

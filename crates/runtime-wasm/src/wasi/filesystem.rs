@@ -18,6 +18,7 @@ pub(crate) mod wasi1;
 use std::io;
 use std::sync::Arc;
 
+use coracle_base::OrderBy as _;
 use coracle_sandbox::replicated::{ListedName, PendingOpen};
 use coracle_sandbox::usage::{Meter, Position};
 use coracle_volume::FileKind;
@@ -400,7 +401,7 @@ fn entries(
         .map(entry)
         .collect::<Result<Vec<DirectoryEntry>, ErrorCode>>()?;
     // The file system's own order differs between directories with the same names.
-    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    entries.order_by(|one, other| one.name.cmp(&other.name));
     Ok(entries)
 }
 

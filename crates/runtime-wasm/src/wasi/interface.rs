@@ -8,6 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
 use coracle_api::annotations::interfaces::label;
+use coracle_base::OrderBy as _;
 use serde::de::DeserializeOwned;
 use wasmtime::Engine;
 use wasmtime::component::{HasData, Linker, ResourceTable};
@@ -384,7 +385,7 @@ impl Interfaces {
             .filter_map(|name| Some(&self.entry(name)?.interface))
             .collect();
         // Several imports can belong to one `Interface`, which must get only one state.
-        imported.sort_by_key(|interface| &interface.names);
+        imported.order_by_key(|interface| &interface.names);
         imported.dedup_by_key(|interface| interface.state_type.0);
         let state = |interface: &&Interface| {
             let created = catch_unwind(AssertUnwindSafe(|| (interface.state)(&container)));

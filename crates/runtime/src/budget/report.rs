@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::{Debug, Write as _};
 use std::sync::{Arc, Weak};
 
+use coracle_base::OrderBy as _;
 use parking_lot::Mutex;
 
 use super::state::State;
@@ -85,7 +86,7 @@ fn largest_first<K: Ord>(amounts: impl IntoIterator<Item = (K, u64)>) -> Vec<(K,
         *sums.entry(key).or_default() += amount;
     }
     let mut sums: Vec<_> = sums.into_iter().filter(|(_, sum)| *sum > 0).collect();
-    sums.sort_by_key(|(_, sum)| Reverse(*sum));
+    sums.order_by_key(|(_, sum)| Reverse(*sum));
     sums
 }
 

@@ -10,6 +10,7 @@ use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use coracle_base::OrderBy as _;
 use parking_lot::Mutex;
 
 use super::{Budget, Exhausted, Guard, Ledger, Owner, Report, Resource};
@@ -155,7 +156,7 @@ impl SpareMemory {
         };
         let mut borrowers: Vec<_> = borrowers.iter().filter_map(Weak::upgrade).collect();
         borrowers.retain(|borrower| total_of(borrower.loan()) > spared_bytes);
-        borrowers.sort_by_cached_key(|borrower| {
+        borrowers.order_by_key(|borrower| {
             let loan = borrower.loan();
             Reverse((total_of(loan), loan.bytes()))
         });

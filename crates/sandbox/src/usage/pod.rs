@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 
 use cap_std::ambient_authority;
 use cap_std::fs::Dir;
+use coracle_base::Collect as _;
 use coracle_runtime::budget::{self, Exhausted, Guard, Owner};
 use coracle_runtime::{ClaimsUsage, ContainerSpec, Footprint, GUEST_ROOT_BYTES_MAX, StorageUsage};
 use parking_lot::Mutex;
@@ -163,8 +164,8 @@ impl PodUsage {
         let bytes =
             |(name, meter): (&String, &Meter)| (name.clone(), meter.ledger.budget.used().bytes);
         StorageUsage {
-            volumes: meters.empty_dirs.iter().map(bytes).collect(),
-            containers: meters.roots.iter().map(bytes).collect(),
+            volumes: meters.empty_dirs.iter().map(bytes).collect_map(),
+            containers: meters.roots.iter().map(bytes).collect_map(),
             image_copies: meters.image_copies.values().map(Guard::amount).sum(),
             inodes: self.total.used().inodes,
             is_enforced: true,

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use cap_std::fs::Metadata;
+use coracle_base::Collect as _;
 
 use super::unsynced::{Entry, Inode, Unsynced};
 use crate::volume::{Identity, Location, identity};
@@ -45,7 +46,7 @@ impl Inodes {
     /// Forgets the inodes that no change refers to, once their number has doubled.
     pub(super) fn sweep(&mut self, unsynced: &Unsynced) {
         if self.by_identity.len() >= self.sweep_at.max(SWEEP_THRESHOLD_MIN) {
-            let used: BTreeSet<Inode> = unsynced.inodes().collect();
+            let used: BTreeSet<Inode> = unsynced.inodes().collect_set();
             self.by_identity.retain(|_, inode| used.contains(inode));
             self.sweep_at = 2 * self.by_identity.len();
         }

@@ -20,7 +20,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_base::{Instant, Rng};
+use coracle_base::{Collect as _, Instant, Rng};
 
 /// The age at which the kernel writes a change back by itself: Linux's `dirty_expire_centisecs`.
 const WRITE_BACK_AGE: Duration = Duration::from_secs(30);
@@ -393,7 +393,7 @@ fn tear(
             } if !truncated.is_empty() => Some(*file),
             _ => None,
         })
-        .collect();
+        .collect_set();
     let mut files = BTreeMap::new();
     let mut steps = Vec::new();
     for (index, change) in changes.into_iter().enumerate().rev() {

@@ -4,11 +4,12 @@
 //! exceeds the limits goes into the reserve, and keeps its slot once it is known to belong to an
 //! administrator or a member. Until then, a newer connection may displace it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use coracle_base::LookupMap;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +30,7 @@ pub(super) struct Connections {
 #[derive(Debug, Default)]
 struct Open {
     total: usize,
-    by_address: BTreeMap<IpAddr, usize>,
+    by_address: LookupMap<IpAddr, usize>,
     /// The connections in the reserve, oldest first.
     reserve: VecDeque<Arc<Reserved>>,
 }

@@ -11,6 +11,7 @@ use coracle_api::name::path_segment_name;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, kind_of};
 use coracle_api::{Method, ObjectKey, Registry, Request, Status};
 use coracle_apiserver::rbac::check_request;
+use coracle_base::Collect as _;
 use coracle_engine::Published as _;
 use coracle_routes::Operation as _;
 use coracle_routes::table::{ListMembers, ListVolumes};
@@ -133,7 +134,7 @@ impl<'a> Caller<'a> {
             for volume in self.server.api.list_volumes().await.volumes {
                 let copies = volume.copies.iter();
                 let known = copies.filter_map(|copy| Some((copy.id, copy.lag?)));
-                lags.insert(volume.name, known.collect());
+                lags.insert(volume.name, known.collect_map());
             }
         }
         lags

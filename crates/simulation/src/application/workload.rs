@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coracle_api::resources::{DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS};
 use coracle_api::typed::{self, Pod};
 use coracle_api::{GroupResource, Method, Object, ObjectKey, Request, UserInfo};
+use coracle_base::Collect as _;
 use coracle_runtime::FaultTarget;
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -38,7 +39,7 @@ impl Workload {
             deletes_claims_when_scaled: retention.when_scaled() == "Delete",
             images: containers
                 .map(|container| (container.name().to_owned(), container.image().to_owned()))
-                .collect(),
+                .collect_map(),
         }
     }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_base::exact_duration;
+use coracle_base::{OrderBy as _, exact_duration};
 use coracle_node_driver::trace::{TraceEntry, TraceKind};
 use coracle_runtime::activity::{
     Contents, DiskCall, DiskOperation, Loss, LossKind, Message, StoreCall, StoreOutcome,
@@ -255,7 +255,7 @@ impl Timeline {
             }
             rows.push(row);
         }
-        rows.sort_by_key(|row| row.moment);
+        rows.order_by_key(|row| row.moment);
         let mut rows = fold(select(rows, selection));
         if let Some(first) = rows.first_mut() {
             first.omitted_before += self.trace.dropped + self.dropped_observations;

@@ -27,7 +27,7 @@ use crate::disk::LATENCY;
 const RECONNECT_WAIT: Duration = Duration::from_secs(1);
 
 /// A process that has a [`NodeSet`].
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Host {
     /// The process of this node.
     Node(String),

@@ -4,10 +4,9 @@
 //! placement from undoing the change. The one after proves that a majority has the end of the change
 //! on disk, which Raft alone does not, so that the files of a removed copy can be deleted.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_base::{Instant, Now};
+use coracle_base::{Collect as _, Instant, Now, OrderBy as _};
 use coracle_raft::{self as raft, MemberId, MemberKind, MembershipChange, ProposalId, Status};
 
 use super::VolumeCopy;
@@ -141,7 +140,7 @@ impl VolumeCopy {
         let staying = self.placement.staying().map(|copy| copy.id);
         let replacements = staying.filter(should_vote).count();
         let surplus = (roster.voters.len() + promoted.len()).saturating_sub(replacements);
-        removed.sort_by_key(is_caught_up);
+        removed.order_by_key(is_caught_up);
         removed.truncate(surplus);
 
         let mut voters = [roster.voters.as_slice(), &promoted].concat();
@@ -157,7 +156,7 @@ impl VolumeCopy {
             };
             ((*id).into(), kind)
         });
-        let changes: BTreeMap<_, _> = promotions.chain(removals).collect();
+        let changes = promotions.chain(removals).collect_map();
         (has_majority && !changes.is_empty()).then_some(MembershipChange(changes))
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 
 use super::Tree;
 use crate::{BLOCK_BYTES, Block, InodeId, OwnedName, Piece};
@@ -26,8 +26,11 @@ impl Tree {
 
     /// Returns the files that have a name and read from one of these blocks.
     pub fn damaged_files(&self, damaged: &BTreeSet<Block>) -> Vec<DamagedFile> {
-        let names: BTreeMap<InodeId, &OwnedName> =
-            self.names.iter().map(|(name, id)| (*id, name)).collect();
+        let names: BTreeMap<InodeId, &OwnedName> = self
+            .names
+            .iter()
+            .map(|(name, id)| (*id, name))
+            .collect_map();
         let mut files = Vec::new();
         for (inode, ranges) in self.ranges_in(damaged) {
             let upward =

@@ -1,6 +1,7 @@
 //! Orders a merged list. The patch's items follow the patch's order, and items that only the server
 //! has keep their positions.
 
+use coracle_base::OrderBy as _;
 use serde_json::Value;
 
 use super::{PATCH, key_of};
@@ -63,8 +64,8 @@ pub(super) fn order_items(
             None => others.push((old, item)),
         }
     }
-    named.sort_by_key(|(index, _, _)| *index);
-    others.sort_by_key(|(old, _)| old.unwrap_or(usize::MAX));
+    named.order_by_key(|(index, _, _)| *index);
+    others.order_by_key(|(old, _)| old.unwrap_or(usize::MAX));
     let mut out = Vec::with_capacity(named.len() + others.len());
     let mut others = others.into_iter().peekable();
     for (_, old, item) in named {

@@ -3,7 +3,6 @@
 //!
 //! The reasons and messages are those of Kubernetes' availability controller.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use coracle_api::json::{items, text};
 use coracle_api::resources::{API_SERVICES, ENDPOINT_SLICES, SERVICES};
 use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_api::{Endpoint, Method, ObjectKey, Request, Response, UserInfo};
-use coracle_base::{Backoff, Instant, Now};
+use coracle_base::{Backoff, Instant, LookupMap, Now};
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -81,7 +80,7 @@ struct Watched {
 pub struct Checker {
     options: Arc<ServerOptions>,
     /// The APIServices whose Service has an endpoint, by name.
-    watched: BTreeMap<String, Watched>,
+    watched: LookupMap<String, Watched>,
 }
 
 impl Checker {
@@ -89,7 +88,7 @@ impl Checker {
     pub fn new(options: Arc<ServerOptions>) -> Self {
         Self {
             options,
-            watched: BTreeMap::new(),
+            watched: LookupMap::default(),
         }
     }
 

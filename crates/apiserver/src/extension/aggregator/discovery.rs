@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_api::json::{items, push, text};
 use coracle_api::registry::version_priority;
 use coracle_api::{GroupVersion, Request, Response, Status, openapi};
+use coracle_base::OrderBy as _;
 use coracle_store::View;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
@@ -220,7 +221,7 @@ pub(crate) fn merged(
         list["kind"] = "APIGroup".into();
         list["apiVersion"] = "v1".into();
     } else {
-        groups.sort_by_key(|(priority, _)| Reverse(*priority));
+        groups.order_by_key(|(priority, _)| Reverse(*priority));
         list[field] = groups.into_iter().map(|(_, group)| group).collect();
     }
     let body = list.to_string();
@@ -267,10 +268,10 @@ fn group(
         .chain(remote)
         .collect();
     // The second sort is stable, so Kubernetes' version order breaks ties between equal priorities.
-    versions.sort_by(|a, b| {
+    versions.order_by(|a, b| {
         version_priority(text(&a.1, "version")).cmp(&version_priority(text(&b.1, "version")))
     });
-    versions.sort_by_key(|(priority, _)| Reverse(*priority));
+    versions.order_by_key(|(priority, _)| Reverse(*priority));
     let versions: Value = versions.into_iter().map(|(_, version)| version).collect();
     match documents {
         Some(_) => json!({"metadata": {"name": name}, "versions": versions}),

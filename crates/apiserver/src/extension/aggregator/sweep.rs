@@ -14,7 +14,7 @@ use coracle_api::{
     FOREGROUND, Metadata, Method, ORPHAN, Object, OwnerReference, Request, Resource, Response, Uid,
     UserInfo,
 };
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, OrderBy as _, Timestamp};
 use coracle_kind_rules::validation::name::path_segment_name;
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -189,7 +189,7 @@ impl Sweep {
             return None;
         }
         // The preferred version of a kind comes last, and replaces the others.
-        services.sort_by_key(|service| service.version_priority);
+        services.order_by_key(|service| service.version_priority);
         let mut kinds = BTreeMap::new();
         let mut lists = BTreeMap::new();
         let mut failure = None;
@@ -231,7 +231,7 @@ impl Sweep {
         Some(Self {
             terminating: terminating
                 .map(|one| (one.key().name.to_string(), 0))
-                .collect(),
+                .collect_map(),
             view,
             now,
             phase: Phase::Listing,

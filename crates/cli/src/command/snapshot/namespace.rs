@@ -20,6 +20,7 @@ use coracle_api::json::{items, text};
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::storage::RESTORE_PENDING;
 use coracle_api::typed::{AnyObject, Node};
+use coracle_base::OrderBy as _;
 use coracle_routes::table::{ImportImage, SetValue};
 use coracle_routes::types::{KeyParameters, NameParameters, SnapshotRequest};
 use coracle_why::pluralize;
@@ -382,7 +383,7 @@ impl Target<'_> {
     async fn choose_node(self, saved: &SavedClaim, present: &Value) -> Result<String> {
         let nodes = self.connection.get("/api/v1/nodes").await?;
         let mut nodes: Vec<Node<'_>> = items(&nodes, "items").iter().map(Node).collect();
-        nodes.sort_by_key(|node| node.spec().taints().len());
+        nodes.order_by_key(|node| node.spec().taints().len());
         let others = nodes.iter().map(|node| node.metadata().name().to_owned());
         let preferred = [present, &saved.volume]
             .into_iter()

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use coracle::Cluster;
 use coracle::cli::{self, Clock};
 use coracle_api::typed::AnyObject;
-use coracle_base::Timestamp;
+use coracle_base::{OrderBy as _, Timestamp};
 use coracle_disk::{move_into_place, remove_durably};
 use coracle_why::line;
 use tokio::time::Instant;
@@ -295,7 +295,7 @@ impl Series {
             files.extend(self.parse(&entry?.file_name().to_string_lossy()));
         }
         files.retain(|file| file.time <= now);
-        files.sort_by_key(|file| Reverse(file.time));
+        files.order_by_key(|file| Reverse(file.time));
         Ok(files)
     }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api::storage::kept::{CopyPosition, KeptFiles, KeptReason};
 use coracle_api::typed::Node;
 use coracle_api::well_known::WORKER_ROLE;
-use coracle_base::{Timestamp, human_duration};
+use coracle_base::{OrderBy as _, Timestamp, human_duration};
 use coracle_routes::table::{GetSettings, ListKeptFiles, PurgeKeptFiles};
 use coracle_routes::types::{KeptListParameters, KeptParameters};
 use serde_json::Value;
@@ -136,13 +136,13 @@ impl Inventory {
             match self.versions.iter_mut().find(is_same) {
                 Some(Version(copies)) => {
                     copies.push(held);
-                    copies.sort_by_key(|copy| Reverse(copy.position()));
+                    copies.order_by_key(|copy| Reverse(copy.position()));
                 }
                 None => self.versions.push(Version(vec![held])),
             }
         }
         self.versions
-            .sort_by_cached_key(|version| Reverse(version.files().time()));
+            .order_by_key(|version| Reverse(version.files().time()));
     }
 
     /// Returns the files to restore. It never guesses, because the newest files of a claim are often

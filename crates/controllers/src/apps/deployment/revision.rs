@@ -8,6 +8,7 @@ use coracle_api::well_known::{
     DEPLOYMENT_REVISION_ANNOTATION, LAST_APPLIED_ANNOTATION, POD_TEMPLATE_HASH_LABEL,
 };
 use coracle_api::workload::plain_template;
+use coracle_base::OrderBy as _;
 use serde_json::{Map, Value, json};
 
 use super::{ReplicaSet, Rollout};
@@ -199,7 +200,7 @@ impl Rollout<'_> {
         let surplus = old
             .len()
             .saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
-        old.sort_by_key(|set| (set.revision(), set.object.metadata().creation_timestamp));
+        old.order_by_key(|set| (set.revision(), set.object.metadata().creation_timestamp));
         let idle = |set: &&ReplicaSet| {
             set.replicas == 0
                 && set.target == 0

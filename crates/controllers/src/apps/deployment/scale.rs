@@ -3,6 +3,8 @@
 
 use std::cmp::Reverse;
 
+use coracle_base::OrderBy as _;
+
 use super::{Rollout, recreates, revision};
 
 impl Rollout<'_> {
@@ -58,7 +60,7 @@ impl Rollout<'_> {
                 .sum::<i64>();
         // Largest first. Among sets of equal size, the newest grows first and the oldest shrinks
         // first. Indexes are in order of age.
-        active.sort_by_key(|index| {
+        active.order_by_key(|index| {
             let age = if change > 0 {
                 -(*index as i64)
             } else {

@@ -13,7 +13,7 @@ use coracle_api::typed::{
     ObjectReference, Pod, PodStatus, ResourceRequirements,
 };
 use coracle_api::{LabelSelector, Quantity, Response, json};
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use serde_json::{Value, json};
 
 use super::metric::Metric;
@@ -160,7 +160,7 @@ impl<'a> Target<'a> {
                     item,
                 )
             })
-            .collect();
+            .collect_map();
         let percent = source
             .target()
             .average_utilization()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_api::selector::Operator;
 use coracle_api::{LabelSelector, ObjectKey};
+use coracle_base::LookupMap;
 
 use crate::PodIndex;
 
@@ -17,8 +18,8 @@ pub(super) struct Selectors {
     of: BTreeMap<ObjectKey, LabelSelector>,
     /// Each autoscaler is indexed by one label that its selector requires, so that a round does not
     /// have to try every selector in the namespace.
-    by_label: BTreeMap<Label, BTreeSet<ObjectKey>>,
-    indexed_under: BTreeMap<ObjectKey, Label>,
+    by_label: LookupMap<Label, BTreeSet<ObjectKey>>,
+    indexed_under: LookupMap<ObjectKey, Label>,
 }
 
 impl Selectors {

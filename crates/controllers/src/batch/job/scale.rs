@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_api::typed::{Container, EnvVar, Job, JobSpec};
 use coracle_api::{ObjectKey, Uid};
-use coracle_base::{Rng, Timestamp};
+use coracle_base::{Collect as _, OrderBy as _, Rng, Timestamp};
 use serde_json::{Value, json};
 
 use super::policy::{is_lost, terminated_at};
@@ -47,8 +47,8 @@ impl Backoff {
         }
         let mut failures = Vec::from_iter(std::mem::take(&mut self.failures));
         failures.retain(|(_, at)| Some(*at) >= self.success);
-        failures.sort_by_key(|(_, at)| *at);
-        self.failures = failures.into_iter().rev().take(FAILURES_MAX).collect();
+        failures.order_by_key(|(_, at)| *at);
+        self.failures = failures.into_iter().rev().take(FAILURES_MAX).collect_map();
         Some(*self.failures.values().max()? + delay(self.failures.len()))
     }
 }
@@ -183,7 +183,7 @@ fn surplus(
     );
     // Prefer to delete pods that have already lost their finalizer, so that successive reconciles
     // choose the same ones.
-    ranked.sort_by_key(|entry| is_tracked(&entry.object));
+    ranked.order_by_key(|entry| is_tracked(&entry.object));
     ranked.reverse();
     beyond(&ranked)
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::EndpointSlice;
 use coracle_api::{Object, ObjectKey, Revision};
+use coracle_base::{Collect as _, OrderBy as _};
 use coracle_store::{Change, View};
 
 use super::{SLICE_MAX, zone};
@@ -50,7 +51,7 @@ impl UnchangedSlices {
         let mut open: BTreeMap<Version, PodEntry> = pods
             .drain(..)
             .map(|entry| (version(&entry.object), entry))
-            .collect();
+            .collect_map();
         self.slices.retain(|key, (revision, versions)| {
             view.object(key)
                 .is_some_and(|slice| slice.revision() == *revision)
@@ -60,7 +61,7 @@ impl UnchangedSlices {
             open.remove(one);
         }
         pods.extend(open.into_values());
-        pods.sort_by(|a, b| a.object.key().name.cmp(&b.object.key().name));
+        pods.order_by(|a, b| a.object.key().name.cmp(&b.object.key().name));
     }
 
     /// Remembers a slice that a plan left alone, if it is full.

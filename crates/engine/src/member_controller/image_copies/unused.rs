@@ -19,7 +19,7 @@ use coracle_api::resources::{
 };
 use coracle_api::workload::pod;
 use coracle_api::{GroupResource, ObjectKey, Status};
-use coracle_base::Timestamp;
+use coracle_base::{Collect as _, Timestamp};
 use coracle_controllers::Watch;
 use coracle_runtime::canonical_image_name;
 use coracle_store::{Transaction, View};
@@ -152,7 +152,7 @@ fn unused_imports(
     let mut unused: BTreeMap<String, Option<Timestamp>> = view
         .list(&IMAGES, None)
         .map(|object| (ClusterImage::name_in(object.key()), None))
-        .collect();
+        .collect_map();
     unused.extend(stored.iter().map(|(name, at)| (name.clone(), Some(*at))));
     unused.retain(|name, _| is_candidate(name));
     retain_unused(view, &mut unused);
@@ -199,7 +199,7 @@ impl RemoveUnusedImages {
         let images = std::iter::from_fn(|| images.pop_first())
             .filter(|(name, import)| import.stored == stored.get(name).copied())
             .take(BATCH_MAX)
-            .collect();
+            .collect_map();
         Self { images }
     }
 }
@@ -292,7 +292,7 @@ impl MemberController for PluginImages {
             .iter()
             .filter(|(_, unused)| unused.checks >= CHECKS)
             .map(|(name, unused)| (name.clone(), unused.import))
-            .collect();
+            .collect_map();
         Step::<Self>::call(expired, |controller, context, stored| {
             controller.check(context.view, &stored);
             Step::end(Requeue::After(CHECK_INTERVAL))

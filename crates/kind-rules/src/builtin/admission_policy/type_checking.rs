@@ -7,6 +7,7 @@
 use coracle_api::json::{items, text};
 use coracle_api::schema::Schema;
 use coracle_api::{Registry, Resource};
+use coracle_base::OrderBy as _;
 use coracle_cel::{CompileError, Env, Type};
 use serde_json::{Value, json};
 
@@ -61,7 +62,7 @@ pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
         .take(KINDS_MAX)
         .map(typed)
         .collect();
-    kinds.sort_by(|a, b| a.0.cmp(&b.0));
+    kinds.order_by(|a, b| a.0.cmp(&b.0));
     let mut warnings = Vec::new();
     let mut remaining = WARNINGS_BYTES_MAX;
     for (index, validation) in items(spec, "validations").iter().enumerate() {

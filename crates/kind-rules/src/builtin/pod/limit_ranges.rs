@@ -2,11 +2,11 @@
 //!
 //! Source of the messages: Kubernetes' admission plugin `LimitRanger`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::json::{entries, items, items_mut, text};
 use coracle_api::resources::LIMIT_RANGES;
+use coracle_base::Collect as _;
 use coracle_store::View;
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), TooManyDef
         let amounts = limits
             .filter(|item| item["type"] == "Container")
             .flat_map(|item| entries(item, field));
-        (word, amounts.collect::<BTreeMap<_, _>>())
+        (word, amounts.collect_map())
     });
     if defaults
         .iter()

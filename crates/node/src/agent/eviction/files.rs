@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api::Uid;
+use coracle_base::Collect as _;
 use coracle_runtime::{ClaimsUsage, Footprint, StorageUsage};
 
 use crate::Signal;
@@ -149,6 +150,6 @@ impl PodFiles {
             };
             may_help.then(|| (pod.uid.clone(), used))
         };
-        pods.iter().filter_map(suspect).collect()
+        pods.iter().filter_map(suspect).collect_map()
     }
 }

@@ -4,6 +4,7 @@
 //! wasmtime's `add_to_linker` would also link the functions that the parent module implements. They
 //! could never be called, but would still be compiled.
 
+use coracle_base::OrderBy as _;
 use wasmtime::component::{LinkerInstance, Resource, ResourceType};
 use wasmtime_wasi::filesystem::{Descriptor, WasiFilesystem, WasiFilesystemView as _};
 use wasmtime_wasi::p2::bindings::filesystem::types::DirectoryEntry;
@@ -33,7 +34,7 @@ impl Listing {
             guest.ctx().table.delete(unsorted)?.into_iter().collect()
         };
         // Errors come last, because a guest stops at the first one.
-        entries.sort_by_cached_key(|entry| {
+        entries.order_by_key(|entry| {
             let name = entry.as_ref().ok().map(|entry| entry.name.clone());
             (name.is_none(), name)
         });

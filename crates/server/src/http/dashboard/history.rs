@@ -1,12 +1,12 @@
 //! Samples the cluster for the member's [history](crate::history), and serves it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{PODS, SERVICES};
 use coracle_api::typed::Service;
 use coracle_api::{LabelSelector, Object, Status, UserInfo};
+use coracle_base::Collect as _;
 use coracle_routes::types::{History, HistoryParameters, Series};
 use coracle_runtime::HttpUsage;
 use coracle_store::View;
@@ -106,11 +106,11 @@ pub(crate) async fn get(
 fn workloads_behind<'a>(view: &'a View, service: &Object) -> Vec<&'a Object> {
     let value = service.value(None);
     let selector = LabelSelector::from_map(Service(&value).spec().selector().json());
-    let workloads: BTreeMap<_, _> = view
+    let workloads = view
         .list(&PODS, Some(&service.key().namespace))
         .filter(|pod| !selector.is_everything() && selector.matches(&pod.metadata().labels))
         .map(|pod| view.workload_of(pod))
         .map(|workload| (workload.key(), workload))
-        .collect();
+        .collect_map();
     workloads.into_values().take(WORKLOADS_MAX).collect()
 }

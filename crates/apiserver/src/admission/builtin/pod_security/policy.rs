@@ -3,6 +3,7 @@
 use std::fmt;
 
 use coracle_api::Cause;
+use coracle_base::OrderBy as _;
 use coracle_kind_rules::validation::field::{Causes, FieldPath};
 
 pub(super) use coracle_api::cluster::settings::PodSecurityLevel as Level;
@@ -132,7 +133,7 @@ fn in_order(mut causes: Vec<Cause>) -> Vec<Cause> {
             .iter()
             .position(|mode| cause.field.contains(mode))
     };
-    causes.sort_by_key(mode);
+    causes.order_by_key(mode);
     causes
 }
 

@@ -10,6 +10,7 @@ use coracle::cli::backup::namespace::{
 use coracle_api::json::items;
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::typed::{AnyObject, PersistentVolume, PersistentVolumeClaim};
+use coracle_base::OrderBy as _;
 use coracle_routes::table::{GetValue, ListImages};
 use serde_json::Value;
 
@@ -82,7 +83,7 @@ impl<'a> Plan<'a> {
         for object in saved.objects.iter().filter(|object| is_wanted(object)) {
             plan.add_object(target, object).await?;
         }
-        plan.objects.sort_by_key(|step| step.stage);
+        plan.objects.order_by_key(|step| step.stage);
         plan.add_values(target, saved).await?;
         plan.add_images(target, &saved.images).await?;
         Ok(plan)

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::sync::Arc;
 
+use coracle_base::Collect as _;
 use coracle_sandbox::usage::{Meter, Position, SyncScope};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::types::{Ciovec, Errno, Error, Fdflags, Whence};
@@ -51,7 +52,7 @@ impl ModuleFiles {
         Self(
             (FIRST_PREOPEN..)
                 .zip(preopens.into_iter().map(open))
-                .collect(),
+                .collect_map(),
         )
     }
 
