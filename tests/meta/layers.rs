@@ -259,7 +259,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "coracle-runtime-docker",
         &[
-            "api", "base", "disk", "fuse", "http", "probe", "runtime", "sandbox", "volume",
+            "api", "base", "disk", "fuse", "http", "os", "probe", "runtime", "sandbox", "volume",
         ],
     ),
     (
@@ -392,6 +392,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "base",
             "disk",
             "engine",
+            "os",
             "peers",
             "raft",
             "member-handle",

@@ -63,7 +63,7 @@ pub async fn watched(
     task: impl Future<Output = ()> + Send + 'static,
     fail: impl FnOnce(String),
 ) {
-    if let Err(error) = coracle_network::task::spawn(task).await
+    if let Err(error) = coracle_os::task::spawn(task).await
         && error.is_panic()
     {
         fail(format!(

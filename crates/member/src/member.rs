@@ -600,7 +600,7 @@ impl Member {
             interfaces: Vec::new(),
             reached: watch::Sender::default(),
         };
-        let control_loop = coracle_network::task::spawn(watched(
+        let control_loop = coracle_os::task::spawn(watched(
             "the worker",
             worker.run(inbox, publisher),
             move |reason| supervisor.fail(reason),
@@ -654,7 +654,7 @@ impl Member {
     fn watch(&mut self, name: &'static str, task: BoxFuture<'static, ()>, wait: Duration) {
         let supervisor = Arc::clone(&self.server.supervisor);
         let task = pausable(&self.api, task);
-        let handle = coracle_network::task::spawn(watched(name, task, move |reason| {
+        let handle = coracle_os::task::spawn(watched(name, task, move |reason| {
             supervisor.fail(reason);
         }));
         self.tasks.push(Task { name, handle, wait });
@@ -773,7 +773,7 @@ fn spawn_control_loop(
     if clock == ClusterClock::Virtual {
         let api = Arc::clone(&control_loop.api);
         let task = pausable(&api, Box::pin(control_loop.run()));
-        return Ok(coracle_network::task::spawn(task));
+        return Ok(coracle_os::task::spawn(task));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -799,7 +799,7 @@ fn spawn_control_loop(
         .map_err(|source| {
             Error::new(ErrorKind::Runtime, "cannot start the control loop's thread").because(source)
         })?;
-    Ok(coracle_network::task::spawn(async move {
+    Ok(coracle_os::task::spawn(async move {
         // The sender is dropped without sending only if the thread panicked.
         if done.await.is_err() {
             // The member cannot continue without its control loop. Its peers and its log still have

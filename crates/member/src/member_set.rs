@@ -400,7 +400,7 @@ impl MemberSet {
         if let Some(member) = member {
             member.disconnect(&self.process);
             let process = Arc::clone(&self.process);
-            let shutting_down = coracle_network::task::spawn(async move {
+            let shutting_down = coracle_os::task::spawn(async move {
                 member.stop(&process).await;
                 drop(running);
             });

@@ -258,7 +258,7 @@ async fn start_members(
     }
     let cluster = MemberSet::new(Arc::clone(&process), members);
     if let Some(monitor) = process.directory_monitor.clone() {
-        coracle_network::task::spawn(monitor.run(Arc::clone(&cluster.server().supervisor)));
+        coracle_os::task::spawn(monitor.run(Arc::clone(&cluster.server().supervisor)));
     }
     if let Err(error) = complete(&process, &cluster, listeners).await {
         cluster.shutdown().await;

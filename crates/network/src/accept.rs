@@ -61,7 +61,7 @@ pub async fn connections<Serving>(
                 slot,
                 finished: finished.clone(),
             };
-            let task = crate::task::spawn(async move {
+            let task = coracle_os::task::spawn(async move {
                 let _guard = guard;
                 serving.await;
             });

@@ -309,7 +309,7 @@ async fn open(
 ) -> Result<Connection, ExtensionError> {
     let stream = Box::new(connect(plane, server).await?.compat());
     let (sender, connection) = http1(stream).await?;
-    tokio::spawn(
+    coracle_os::task::spawn(
         plane
             .shutdown
             .clone()

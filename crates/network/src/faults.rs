@@ -174,7 +174,7 @@ impl NetworkFaults {
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let _entered = self.tasks.enter();
-        crate::task::spawn(task);
+        coracle_os::task::spawn(task);
     }
 
     fn now(&self) -> Instant {

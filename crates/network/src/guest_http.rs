@@ -110,27 +110,29 @@ pub fn connect<'a>(
 /// # Errors
 ///
 /// As for [`connect`].
-pub async fn connect_stream(
-    plane: &Arc<DataPlane>,
-    from: &Uid,
-    to: &Destination,
+pub fn connect_stream<'a>(
+    plane: &'a Arc<DataPlane>,
+    from: &'a Uid,
+    to: &'a Destination,
     is_tls: bool,
-) -> Result<ByteStream, HttpConnectError> {
-    let config = is_tls.then(|| config(&plane.view(), from)).transpose()?;
-    let stream = dialer::dial_from_pod(plane, from, to).await?;
-    let Some(config) = config else {
-        return Ok(stream);
-    };
-    Ok(handshake(
-        TlsClient {
-            alpn: Alpn::None,
-            ..config
-        },
-        &to.host,
-        stream,
-    )
-    .await?
-    .stream)
+) -> BoxFuture<'a, Result<ByteStream, HttpConnectError>> {
+    Box::pin(async move {
+        let config = is_tls.then(|| config(&plane.view(), from)).transpose()?;
+        let stream = dialer::dial_from_pod(plane, from, to).await?;
+        let Some(config) = config else {
+            return Ok(stream);
+        };
+        Ok(handshake(
+            TlsClient {
+                alpn: Alpn::None,
+                ..config
+            },
+            &to.host,
+            stream,
+        )
+        .await?
+        .stream)
+    })
 }
 
 async fn dial(

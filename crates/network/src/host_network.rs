@@ -93,21 +93,23 @@ pub fn hold(plane: Arc<DataPlane>, privileged: Arc<Privileged>) -> BoxFuture<'st
 
 /// Runs on a member that has containers but leaves the host's network alone. Reports unenforced
 /// NetworkPolicies in Events until the member stops.
-pub async fn stay_disabled(plane: Arc<DataPlane>) {
-    let mut unenforced = Unenforced::new(&plane);
-    let mut views = plane.views.clone();
-    loop {
-        let view = views.borrow_and_update().clone();
-        let seen = policy_rules::changes(&view);
-        unenforced
-            .report(&view, "host network routing is disabled")
-            .await;
-        drop(view);
-        tokio::select! {
-            changed = views.wake_when(move |view| policy_rules::changes(view) != seen) => if changed.is_err() { return },
-            () = plane.shutdown.cancelled() => return,
+pub fn stay_disabled(plane: Arc<DataPlane>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut unenforced = Unenforced::new(&plane);
+        let mut views = plane.views.clone();
+        loop {
+            let view = views.borrow_and_update().clone();
+            let seen = policy_rules::changes(&view);
+            unenforced
+                .report(&view, "host network routing is disabled")
+                .await;
+            drop(view);
+            tokio::select! {
+                changed = views.wake_when(move |view| policy_rules::changes(view) != seen) => if changed.is_err() { return },
+                () = plane.shutdown.cancelled() => return,
+            }
         }
-    }
+    })
 }
 
 #[derive(Debug)]
@@ -194,7 +196,7 @@ impl HostNetwork {
         let _guard = closed.clone().drop_guard();
         let plane = Arc::clone(&self.plane);
         let handshakes = Arc::default();
-        crate::task::spawn(sockets.serve(
+        coracle_os::task::spawn(sockets.serve(
             plane,
             Arc::clone(&self.privileged),
             Arc::clone(&handshakes),

@@ -224,7 +224,7 @@ impl Ingresses {
                 Ok(listener) => {
                     let closed = self.shared.proxy.plane.shutdown.child_token();
                     let acceptor = is_tls.then(|| self.acceptor.clone());
-                    crate::task::spawn(listen::serve(
+                    coracle_os::task::spawn(listen::serve(
                         Arc::clone(&self.shared),
                         listener,
                         acceptor,

@@ -42,7 +42,6 @@ mod reserved;
 pub mod scale_to_zero;
 mod secrets;
 pub mod services;
-pub mod task;
 #[cfg(test)]
 mod testing;
 pub mod traffic;

@@ -246,7 +246,7 @@ impl Ports {
         match host_port.protocol {
             Protocol::Udp => {
                 let socket = UdpSocket::bind(address).await?;
-                crate::task::spawn(datagrams::serve(
+                coracle_os::task::spawn(datagrams::serve(
                     plane,
                     socket,
                     behind.clone(),
@@ -256,14 +256,14 @@ impl Ports {
             Protocol::Tcp => {
                 let listener = TcpListener::bind(address).await?;
                 if behind.purpose == Purpose::Health {
-                    crate::task::spawn(health::serve(
+                    coracle_os::task::spawn(health::serve(
                         plane,
                         listener,
                         behind.service.clone(),
                         closed.clone(),
                     ));
                 } else {
-                    crate::task::spawn(host_port::accept(
+                    coracle_os::task::spawn(host_port::accept(
                         plane,
                         listener,
                         behind.clone(),

@@ -501,7 +501,7 @@ impl Effects {
             owner: owner.clone(),
             report: Box::new(report),
         };
-        coracle_network::task::spawn(
+        coracle_os::task::spawn(
             self.api
                 .replica()
                 .shutdown
@@ -526,7 +526,7 @@ impl Effects {
                 let api = Arc::clone(api);
                 let messages = self.messages.clone();
                 let member = self.member;
-                coracle_network::task::spawn(async move {
+                coracle_os::task::spawn(async move {
                     let response = api.respond(member, request).await;
                     let _ = messages.send(NodeMessage::Input(NodeSetInput::Response(
                         node, id, response,
@@ -538,7 +538,7 @@ impl Effects {
                 let real = self.real.get_mut(&node);
                 let checkpoint_store = real.as_ref().and_then(|real| real.checkpoint_store.clone());
                 let messages = self.messages.clone();
-                let saving = coracle_network::task::spawn(async move {
+                let saving = coracle_os::task::spawn(async move {
                     let result = if let Some(checkpoint_store) = checkpoint_store {
                         checkpoint_store.save(checkpoint).await
                     } else {

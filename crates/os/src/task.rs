@@ -1,17 +1,25 @@
-//! Runs work that may block: on another thread, or inline if the tokio runtime must be replayable.
+//! Spawns tasks and blocking work.
 //!
+//! tokio compiles about 4,000 lines of LLVM IR for each type of future, closure or output. These
+//! functions box them, so that tasks share that code at the cost of an allocation or two.
+//!
+//! Blocking work runs on another thread, or inline if the tokio runtime must be replayable.
 //! Another thread finishes at a time that depends on the machine, and so changes the order of a
 //! runtime's tasks. Under virtual time, such work is therefore an ordinary task.
 //!
 //! This module also has the runtime for programs that have none of their own.
 
+use std::any::Any;
 use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::pin::Pin;
 use std::sync::LazyLock;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Id, Runtime, RuntimeFlavor};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 
 /// How long a `current_thread` runtime may take to run a new task before it counts as idle.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
@@ -58,11 +66,15 @@ fn has_guard(runtime: &Handle) -> bool {
         && INLINE.lock().contains(&runtime.id())
 }
 
+/// Like [`tokio::spawn`].
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(task);
+    tokio::spawn(task)
+}
+
 /// Like [`tokio::task::spawn_blocking`]. The work must not wait for a task of the runtime, because
 /// it may run on the runtime's only thread.
-pub fn spawn_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Blocking<T> {
     spawn_blocking_on(&Handle::current(), work)
 }
 
@@ -70,19 +82,42 @@ pub fn spawn_blocking<T: Send + 'static>(
 pub fn spawn_blocking_on<T: Send + 'static>(
     runtime: &Handle,
     work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
-    // tokio's task machinery is compiled once per type, so box the closure to share one copy.
-    spawn_boxed(runtime, Box::new(work))
+) -> Blocking<T> {
+    Blocking(spawn_erased(runtime, erase(work)), PhantomData)
 }
 
-fn spawn_boxed<T: Send + 'static>(
-    runtime: &Handle,
-    work: Box<dyn FnOnce() -> T + Send>,
-) -> JoinHandle<T> {
+/// Like [`spawn_blocking`], but never inline, so the work may wait for a task.
+pub fn spawn_on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Blocking<T> {
+    Blocking(tokio::task::spawn_blocking(erase(work)), PhantomData)
+}
+
+type AnyOutput = Box<dyn Any + Send>;
+type AnyWork = Box<dyn FnOnce() -> AnyOutput + Send>;
+
+fn erase<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> AnyWork {
+    Box::new(move || Box::new(work()))
+}
+
+fn spawn_erased(runtime: &Handle, work: AnyWork) -> JoinHandle<AnyOutput> {
     if has_guard(runtime) {
         runtime.spawn(async move { work() })
     } else {
         runtime.spawn_blocking(work)
+    }
+}
+
+/// The future output of blocking work. The work continues if this is dropped.
+#[derive(Debug)]
+pub struct Blocking<T>(JoinHandle<AnyOutput>, PhantomData<fn() -> T>);
+
+impl<T: 'static> Future for Blocking<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let output = ready!(Pin::new(&mut self.0).poll(cx))?;
+        Poll::Ready(Ok(*output.downcast().expect("the work returns a `T`")))
     }
 }
 

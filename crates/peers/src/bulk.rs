@@ -26,6 +26,7 @@ use coracle_network::CallFailure;
 use coracle_network::copy::copy_bidirectional;
 use coracle_network::dialer::{PodPort, Protocol, WhileTerminating};
 use coracle_network::traffic::{CountedAt, Requests};
+use coracle_os::task::spawn_on_thread;
 use coracle_raft::MemberId;
 use coracle_routes::OUTPUT_BYTES_HEADER;
 use coracle_runtime::{ByteStream, OpenError};
@@ -227,7 +228,7 @@ impl Network {
     pub(super) async fn transfer_snapshot(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
         let mark = snapshot.mark;
         let bytes = snapshot.state.clone();
-        let Ok(state) = tokio::task::spawn_blocking(move || StateId::of(mark, &bytes)).await else {
+        let Ok(state) = spawn_on_thread(move || StateId::of(mark, &bytes)).await else {
             return false;
         };
         for attempt in 1..=TRIES {

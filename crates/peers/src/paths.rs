@@ -316,7 +316,7 @@ impl Network {
     /// Exposes the payload of a carrier connection as a stream of its own.
     fn contents(&self, carrier: Stream) -> DuplexStream {
         let (near, far) = duplex(BUFFER_BYTES);
-        coracle_network::task::spawn(
+        coracle_os::task::spawn(
             self.shutdown
                 .clone()
                 .run_until_cancelled_owned(copy_bidirectional(carrier, far)),

@@ -7,21 +7,28 @@ use coracle_engine::member_controller::RemovedNodes;
 use coracle_engine::membership::removed_node;
 use coracle_member_handle::reconciler::Reconciler;
 use coracle_member_handle::replica::Replica;
+use futures_util::future::BoxFuture;
 use futures_util::stream;
 
 /// How long `coracle members remove` waits for the deletion of the Node and its pods.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Deletes the Nodes and the pods of removed members, until this member stops.
-pub async fn delete_nodes(controller: RemovedNodes, reconciler: Reconciler, replica: Arc<Replica>) {
-    let replica = &replica;
-    let unmark = |transaction| async move {
-        replica
-            .propose_with_retry(transaction)
-            .await
-            .is_ok_and(|outcome| outcome.is_ok())
-    };
-    reconciler.run(controller, stream::empty(), unmark).await;
+pub fn delete_nodes(
+    controller: RemovedNodes,
+    reconciler: Reconciler,
+    replica: Arc<Replica>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let replica = &replica;
+        let unmark = |transaction| async move {
+            replica
+                .propose_with_retry(transaction)
+                .await
+                .is_ok_and(|outcome| outcome.is_ok())
+        };
+        reconciler.run(controller, stream::empty(), unmark).await;
+    })
 }
 
 /// Waits until a removed member's Node and pods are deleted. Returns false if that takes too long,

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
 use super::Network;
@@ -30,29 +31,31 @@ const QUERIED_MAX: usize = 3;
 ///
 /// `listening` is this member's listen address. A member that listens on loopback is not announced.
 /// `named` is the `HOST:PORT` address of any member, if the user gave one.
-pub async fn search(
+pub fn search(
     network: Arc<Network>,
     cluster: String,
     listening: SocketAddr,
     named: Option<String>,
-) {
-    #[cfg(feature = "daemon")]
-    let by_multicast = multicast::search(&network, &cluster, listening);
-    // Without the feature no member listens, so none can be announced.
-    #[cfg(not(feature = "daemon"))]
-    let by_multicast = async move { drop((cluster, listening)) };
-    let searching = async {
-        tokio::join!(
-            by_multicast,
-            by_name(&network),
-            query_peers(&network),
-            at_address(&network, named),
-        );
-    };
-    tokio::select! {
-        () = searching => {}
-        () = network.shutdown.cancelled() => {}
-    }
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        #[cfg(feature = "daemon")]
+        let by_multicast = multicast::search(&network, &cluster, listening);
+        // Without the feature no member listens, so none can be announced.
+        #[cfg(not(feature = "daemon"))]
+        let by_multicast = async move { drop((cluster, listening)) };
+        let searching = async {
+            tokio::join!(
+                by_multicast,
+                by_name(&network),
+                query_peers(&network),
+                at_address(&network, named),
+            );
+        };
+        tokio::select! {
+            () = searching => {}
+            () = network.shutdown.cancelled() => {}
+        }
+    })
 }
 
 /// Waits until a member has been missing for longer than a restart takes.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_api::Status;
 use coracle_member_handle::replica::Replica;
+use coracle_os::task::spawn_on_thread;
 use coracle_routes::Operation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
@@ -156,5 +157,5 @@ pub async fn collect(mut chunks: Chunks, limit: usize) -> Result<Vec<u8>, Transf
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    spawn_on_thread(work).await?
 }

@@ -212,7 +212,7 @@ impl Worker {
                 _ => continue,
             };
             let this = Arc::clone(self);
-            coracle_network::task::spawn(self.replica.shutdown.clone().run_until_cancelled_owned(
+            coracle_os::task::spawn(self.replica.shutdown.clone().run_until_cancelled_owned(
                 async move {
                     let result = timeout(CALL_WAIT, this.call(&call)).await;
                     reply.map(|reply| {

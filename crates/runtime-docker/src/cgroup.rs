@@ -9,6 +9,7 @@ use std::process::Command;
 use std::{fs, io};
 
 use coracle_api::Uid;
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{SharedLimits, check_memory_limit};
 
 use crate::container::create::cpu_quota;
@@ -180,7 +181,7 @@ pub(crate) async fn remove(pods: impl IntoIterator<Item = Uid>) {
             }
         }
     };
-    let _ = tokio::task::spawn_blocking(removing).await;
+    let _ = spawn_on_thread(removing).await;
 }
 
 /// Returns the name of a pod's slice. Dashes are replaced, because systemd treats each one as a

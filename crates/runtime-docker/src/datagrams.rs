@@ -28,7 +28,7 @@ pub(crate) async fn open(address: SocketAddr) -> io::Result<ByteStream> {
 /// Wraps a connected socket in a datagram channel. The socket lives as long as the stream.
 pub(crate) fn through(socket: UdpSocket) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
-    tokio::spawn(async move {
+    coracle_os::task::spawn(async move {
         let _ = forward(&socket, ours).await;
     });
     Box::pin(theirs.compat())

@@ -49,7 +49,7 @@ pub struct HelperOptions {
 pub fn start_helper(options: HelperOptions) -> BoxFuture<'static, Result<ByteStream, DockerError>> {
     Box::pin(async move {
         // Spawn a task, so that canceling the caller does not abandon the start halfway.
-        let starting = tokio::spawn(async move { start(&options).await });
+        let starting = coracle_os::task::spawn(async move { start(&options).await });
         starting.await.map_err(DockerError::HelperTask)?
     })
 }
@@ -77,7 +77,7 @@ async fn start(options: &HelperOptions) -> Result<ByteStream, DockerError> {
     match machine::attach_and_start(&docker, &id, true).await {
         Ok(attached) => {
             let (ours, theirs) = duplex(BUFFER);
-            tokio::spawn(forward(docker, id, attached, theirs));
+            coracle_os::task::spawn(forward(docker, id, attached, theirs));
             Ok(Box::pin(ours.compat()))
         }
         Err(error) => {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bollard::Docker;
 use bollard::query_parameters::InspectContainerOptions;
 use coracle_api::Uid;
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::Sandbox;
 use futures_util::future::BoxFuture;
 use tokio::net::{TcpSocket, TcpStream};
@@ -115,7 +116,7 @@ impl PodNetwork {
     /// Connects to a port on the pod's loopback interface.
     pub(crate) async fn connect(&self, port: u16) -> io::Result<TcpStream> {
         let network = self.clone();
-        let creating = tokio::task::spawn_blocking(move || network.enter(TcpSocket::new_v4));
+        let creating = spawn_on_thread(move || network.enter(TcpSocket::new_v4));
         let socket = creating.await.map_err(io::Error::other)??;
         socket.connect(loopback(port)).await
     }
@@ -123,8 +124,7 @@ impl PodNetwork {
     /// Returns a UDP socket connected to a port on the pod's loopback interface.
     pub(crate) async fn sender(&self, port: u16) -> io::Result<tokio::net::UdpSocket> {
         let network = self.clone();
-        let creating =
-            tokio::task::spawn_blocking(move || network.bind((Ipv4Addr::LOCALHOST, 0).into()));
+        let creating = spawn_on_thread(move || network.bind((Ipv4Addr::LOCALHOST, 0).into()));
         let socket = tokio::net::UdpSocket::from_std(creating.await.map_err(io::Error::other)??)?;
         socket.connect(loopback(port)).await?;
         Ok(socket)

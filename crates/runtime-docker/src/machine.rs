@@ -13,6 +13,7 @@ use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Moun
 use bollard::query_parameters::{
     AttachContainerOptionsBuilder, StartContainerOptions, WaitContainerOptions,
 };
+use coracle_os::task::spawn_on_thread;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 
@@ -208,7 +209,7 @@ pub(crate) async fn remove(
     directory: PathBuf,
 ) -> Result<(), DockerError> {
     let removing = directory.clone();
-    let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(removing))
+    let removed = spawn_on_thread(move || fs::remove_dir_all(removing))
         .await
         .map_err(io::Error::other);
     match removed.flatten() {

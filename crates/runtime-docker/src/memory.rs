@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use bollard::Docker;
 use bollard::models::VolumeCreateRequest;
 use bollard::query_parameters::{InspectContainerOptions, StartContainerOptions};
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{ContainerSpec, Sandbox};
 
 use crate::container::create;
@@ -98,9 +99,7 @@ pub(crate) async fn ensure_mounted(
         if let Backing::Memory(memory) = backing {
             let found = docker.inspect_volume(&memory.name).await?;
             let directory = PathBuf::from(found.mountpoint);
-            let looked =
-                tokio::task::spawn_blocking(move || is_mounted(&directory).then_some(directory))
-                    .await;
+            let looked = spawn_on_thread(move || is_mounted(&directory).then_some(directory)).await;
             memory.directory = looked.unwrap_or_default();
             memory.supports_sub_path = supports_sub_path;
         }

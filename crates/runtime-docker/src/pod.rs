@@ -12,6 +12,7 @@ use bollard::query_parameters::{
     ListVolumesOptions, RemoveVolumeOptions, StartContainerOptions,
 };
 use coracle_api::Uid;
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::budget::Owner;
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, FsGroupChangePolicy, RuntimeCommand, RuntimeError,
@@ -130,7 +131,9 @@ impl PodWorker {
         };
         let owned_sandbox = sandbox.clone();
         let mut provisioning =
-            tokio::spawn(async move { provisioner.provision_sandbox(&owned_sandbox).await });
+            coracle_os::task::spawn(
+                async move { provisioner.provision_sandbox(&owned_sandbox).await },
+            );
         let owned_sandbox = sandbox.clone();
         let directory = match self.shared.pod_dir(&self.uid) {
             Ok(dir) => self.blocking(move || Ok(dir.create(&owned_sandbox)?)).await,
@@ -756,7 +759,7 @@ impl PodWorker {
             let instance = id.instance;
             let remove = move || dir.remove_container(&container, instance);
             let remove = self.shared.file_threads.charged(&self.owner, remove).await;
-            let _ = tokio::task::spawn_blocking(remove).await;
+            let _ = spawn_on_thread(remove).await;
         }
         self.shared.emit(RuntimeEvent::ContainerRemoved { id });
     }
@@ -765,7 +768,7 @@ impl PodWorker {
 /// Releases the `subPath` pins of a container that has not started yet.
 async fn release(id: &ContainerId) {
     if let Some(pins) = Pins::of(id) {
-        let _ = tokio::task::spawn_blocking(move || pins.release()).await;
+        let _ = spawn_on_thread(move || pins.release()).await;
     }
 }
 
@@ -812,9 +815,7 @@ pub(crate) async fn create_container(
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, DockerError> + Send + 'static,
 ) -> Result<T, DockerError> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(DockerError::Task)?
+    spawn_on_thread(work).await.map_err(DockerError::Task)?
 }
 
 /// Creates and starts a sandbox, and removes it again if it does not start.

@@ -15,6 +15,7 @@ use bollard::query_parameters::{InspectContainerOptions, KillContainerOptions};
 use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::{Collect as _, Timestamp};
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{
     ClaimsUsage, Connecting, ContainerId, Destination, DiskUsage, ExistingContainer, ImageError,
     Login, OpenError, Opening, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime,
@@ -399,7 +400,7 @@ async fn existing(shared: &Arc<Shared>) -> Vec<ExistingContainer> {
         .map(|(id, _)| id.clone())
     {
         let docker = docker.clone();
-        tokio::spawn(async move { watcher::remove(&docker, &id).await });
+        coracle_os::task::spawn(async move { watcher::remove(&docker, &id).await });
     }
     let ours = found.into_iter().filter_map(|(docker_id, found)| {
         let id = labels::container(&labels_of(&found))?;
@@ -638,7 +639,7 @@ impl Runtime for DockerRuntime {
                 let measure = move || dir.map(|dir| dir.used()).unwrap_or_default();
                 // A namespace must not escape eviction by using up its own threads.
                 let measure = shared.file_threads.charged(&shared.owner, measure).await;
-                let measured = tokio::task::spawn_blocking(measure).await;
+                let measured = spawn_on_thread(measure).await;
                 let containers = stats::written(&shared, &pod).await;
                 let used = StorageUsage {
                     containers,

@@ -12,6 +12,7 @@ use bollard::query_parameters::{
     ListContainersOptions, ListNetworksOptions, ListVolumesOptions, RemoveVolumeOptions,
 };
 use coracle_api::Uid;
+use coracle_os::task::spawn_on_thread;
 use futures_util::stream::{self, StreamExt as _};
 
 use crate::engine::describe;
@@ -55,7 +56,7 @@ pub(crate) async fn abandoned(docker: &Docker) {
             remove(docker, &leftovers).await;
         }
     }
-    for directory in tokio::task::spawn_blocking(|| directories(&std::env::temp_dir()))
+    for directory in spawn_on_thread(|| directories(&std::env::temp_dir()))
         .await
         .unwrap_or_default()
     {

@@ -37,7 +37,7 @@ const REMOVED: &str = "the container was removed from Docker by somebody else";
 /// The watch restarts after a panic, because without it the node would never learn that a container
 /// has exited.
 pub(crate) async fn supervise(shared: Arc<Shared>, looked: watch::Sender<bool>) {
-    while tokio::spawn(stay_connected(Arc::clone(&shared), looked.clone()))
+    while coracle_os::task::spawn(stay_connected(Arc::clone(&shared), looked.clone()))
         .await
         .is_err_and(|end| end.is_panic())
     {
@@ -69,7 +69,7 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
             if !std::mem::replace(&mut swept, true) {
                 let docker = docker.clone();
                 let shared = Arc::clone(&shared);
-                tokio::spawn(async move {
+                coracle_os::task::spawn(async move {
                     if let Some(root) = docker
                         .info()
                         .await
@@ -112,7 +112,7 @@ async fn follow(shared: &Arc<Shared>, docker: &Docker) {
     let looking = {
         let shared = Arc::clone(shared);
         let docker = docker.clone();
-        tokio::spawn(async move { resync(&shared, &docker).await })
+        coracle_os::task::spawn(async move { resync(&shared, &docker).await })
     };
     while let Some(event) = events.next().await {
         match event {
@@ -258,7 +258,7 @@ pub(crate) fn kill_containers(shared: &Shared, docker: &Docker, pod: &Uid) {
         .filter(|(_, tracked)| tracked.state == State::Running)
     {
         let docker = docker.clone();
-        tokio::spawn(async move {
+        coracle_os::task::spawn(async move {
             let options = KillContainerOptions {
                 signal: "KILL".into(),
             };
@@ -279,7 +279,7 @@ pub(crate) fn handle_exit(
         Some(State::Running) => {
             let shared = Arc::clone(shared);
             let docker = docker.clone();
-            tokio::spawn(async move { report_exit(&shared, &docker, &id, code).await });
+            coracle_os::task::spawn(async move { report_exit(&shared, &docker, &id, code).await });
         }
         // The start has not been reported yet, so `start_container` reports the exit afterward.
         Some(State::Starting) => _ = shared.set_state(&id, State::ExitedEarly(code)),

@@ -155,7 +155,7 @@ fn exchange(
         };
         if request.version() == Version::HTTP_2 {
             let (mut sender, connection) = http2(stream).await.map_err(broken)?;
-            tokio::spawn(connection);
+            coracle_os::task::spawn(connection);
             return sender.send_request(request).await.map_err(broken);
         }
         // HTTP/1.1 carries the host in a header, and only the path and query in the request line.

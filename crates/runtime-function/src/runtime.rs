@@ -121,7 +121,7 @@ impl FunctionRuntime {
             pods_dir,
             _temporary: temporary,
         });
-        tokio::spawn(work(Arc::downgrade(&runtime), commands));
+        coracle_os::task::spawn(work(Arc::downgrade(&runtime), commands));
         Ok(runtime)
     }
 
@@ -248,7 +248,7 @@ impl FunctionRuntime {
                 let probing = self.probe(&container, action, Duration::from_millis(timeout_millis));
                 let host = Arc::clone(&self.environment.host);
                 // Probe in a separate task, so that a slow probe does not hold up the queue.
-                return drop(tokio::spawn(async move {
+                return drop(coracle_os::task::spawn(async move {
                     host.event(RuntimeEvent::Probed {
                         id,
                         result: probing.await,
@@ -358,7 +358,7 @@ impl FunctionRuntime {
         let volumes = self.volumes.clone();
         let host = Arc::clone(&self.environment.host);
         let mount = move || Ok(dir?.mount_replicated(volumes.as_deref(), &volume, epoch)?);
-        tokio::spawn(async move {
+        coracle_os::task::spawn(async move {
             let result = blocking(mount).await.map(|skeleton| {
                 let mut files = pod.node_files.lock();
                 files.replicated.insert(name.clone(), skeleton);

@@ -631,7 +631,7 @@ impl Compiler {
                     Arc::clone(build.namespace),
                     job.clone(),
                 );
-                tokio::spawn(later);
+                coracle_os::task::spawn(later);
                 Ok(program)
             };
             match self.unless_built(entry, quick).await {

@@ -261,7 +261,8 @@ impl PodWorker {
                     let owner = self.owner().clone();
                     // Pull in a separate task: a registry is untrusted input, and the node must get
                     // a reply even if the pull panics.
-                    let pulling = tokio::spawn(pull_volume(shared, owner, dir, usage, volume));
+                    let pulling =
+                        coracle_os::task::spawn(pull_volume(shared, owner, dir, usage, volume));
                     pulling
                         .await
                         .unwrap_or_else(|error| Err(PodError::PullTask(error)))

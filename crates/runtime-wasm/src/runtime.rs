@@ -570,7 +570,8 @@ impl Runtime for WasmRuntime {
                     // Pull in a separate task: a registry is untrusted input, and the node must get
                     // a reply even if the pull panics.
                     let pulling = Arc::clone(&shared);
-                    let pulled = tokio::spawn(async move { pulling.pull(request).await }).await;
+                    let pulled =
+                        coracle_os::task::spawn(async move { pulling.pull(request).await }).await;
                     let result = pulled.unwrap_or_else(|error| {
                         Err(ImageError::Pull(format!("the pull failed: {error}")))
                     });

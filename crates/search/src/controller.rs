@@ -138,7 +138,7 @@ impl Supervisor {
         });
         for index in 0..replicas {
             let replica = Arc::clone(&shared).supervise(link.clone(), Arc::clone(start), index);
-            tokio::spawn(stop.clone().run_until_cancelled_owned(replica));
+            coracle_os::task::spawn(stop.clone().run_until_cancelled_owned(replica));
         }
         Self(shared)
     }

@@ -17,7 +17,7 @@ use coracle_member_handle::clock::Clock;
 use coracle_member_handle::reconciler::Reconciler;
 use coracle_member_handle::replica::stopping;
 use coracle_network::extension::{Client, Server, add_user_headers};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use parking_lot::Mutex;
@@ -162,26 +162,30 @@ impl ApiServer {
 }
 
 /// Checks the availability of the aggregated API servers until the member stops.
-pub async fn check(api: Arc<ApiServer>, reconciler: Reconciler) {
-    let ask = |(backend, request)| {
-        api.call_aggregated(backend, request, Probe::TIMEOUT, Probe::RESPONSE_BYTES_MAX)
-    };
-    reconciler
-        .run(
-            Availability::new(Arc::clone(&api.options)),
-            stream::empty(),
-            ask,
-        )
-        .await;
+pub fn check(api: Arc<ApiServer>, reconciler: Reconciler) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let ask = |(backend, request)| {
+            api.call_aggregated(backend, request, Probe::TIMEOUT, Probe::RESPONSE_BYTES_MAX)
+        };
+        reconciler
+            .run(
+                Availability::new(Arc::clone(&api.options)),
+                stream::empty(),
+                ask,
+            )
+            .await;
+    })
 }
 
 /// Sweeps the aggregated API servers until the member stops.
-pub async fn sweep(api: Arc<ApiServer>, reconciler: Reconciler) {
-    reconciler
-        .run(Sweeper(Arc::clone(&api.options)), stream::empty(), |call| {
-            call_for_sweep(&api, call)
-        })
-        .await;
+pub fn sweep(api: Arc<ApiServer>, reconciler: Reconciler) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        reconciler
+            .run(Sweeper(Arc::clone(&api.options)), stream::empty(), |call| {
+                call_for_sweep(&api, call)
+            })
+            .await;
+    })
 }
 
 async fn call_for_sweep(api: &ApiServer, call: SweepCall) -> WebhookOutcome {

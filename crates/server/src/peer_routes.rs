@@ -15,6 +15,7 @@ use coracle_member_handle::inbox::SentSnapshot;
 use coracle_member_handle::replica::Replica;
 use coracle_member_handle::supervisor::Supervisor;
 use coracle_network::dialer::{self, PodPort};
+use coracle_os::task::spawn_on_thread;
 use coracle_peers::bulk::{
     BODY_BYTES_MAX, ChunkHeader, Complete, DATABASES, Dial, HEAD_WAIT, HandlerResult, PeerHandler,
     TUNNEL_PROTOCOL, USER, user_of,
@@ -123,8 +124,7 @@ async fn answer(
             }
             let incoming = Arc::clone(network);
             let mark = id.mark;
-            let state =
-                tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
+            let state = spawn_on_thread(move || incoming.incoming.finish(from, &id)).await;
             let state = state.map_err(failed)?.map_err(failed)?;
             let snapshot = SentSnapshot {
                 from,
@@ -291,7 +291,7 @@ fn upgrade_of(request: &mut Request<Body>) -> Result<OnUpgrade, (StatusCode, Str
 
 /// Upgrades a request's connection to a [`tunnel`] that carries `stream`.
 fn switch_protocols(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
-    coracle_network::task::spawn(async move {
+    coracle_os::task::spawn(async move {
         if let Ok(upgraded) = upgrade.await
             && let Err(error) = tunnel::forward(TokioIo::new(upgraded), stream).await
         {
@@ -329,7 +329,7 @@ fn check_state_id(state: &StateId) -> Result<(), (StatusCode, String)> {
 async fn blocking<T: Serialize + Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> HandlerResult {
-    let done = tokio::task::spawn_blocking(work)
+    let done = spawn_on_thread(work)
         .await
         .map_err(failed)?
         .map_err(failed)?;

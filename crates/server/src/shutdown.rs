@@ -11,7 +11,7 @@ use axum::body::Body;
 use coracle_api::{Status, UserInfo};
 use coracle_engine::MemberRecord;
 use coracle_member_handle::supervisor::Supervisor;
-use coracle_network::task::spawn;
+use coracle_os::task::spawn;
 use coracle_peers::Network;
 use coracle_raft::MemberId;
 use coracle_routes::Operation;

@@ -12,6 +12,7 @@ use coracle_engine::worker::{
     self, ApiCall, CONFIRM_EVERY, Call, Feed, Item, Permitted, Position, VERSION,
 };
 use coracle_engine::{Input, MemberRecord};
+use coracle_os::task::spawn_on_thread;
 use coracle_peers::worker::{CALL, CALL_BYTES_MAX, FEED, Reply};
 use coracle_raft::MemberId;
 use coracle_routes::table::{ReadImage, RouteId};
@@ -272,10 +273,9 @@ fn feed(server: Arc<HttpServer>, id: MemberId, feed: Feed, replaced: Cancellatio
                 voters,
             });
             let began = Instant::now();
-            let (items, feed) =
-                tokio::task::spawn_blocking(move || (feed.poll(&options, &view), feed))
-                    .await
-                    .ok()?;
+            let (items, feed) = spawn_on_thread(move || (feed.poll(&options, &view), feed))
+                .await
+                .ok()?;
             let rested = Instant::now() + (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE.0, PAUSE.1);
             Some((
                 stream::iter(items.into_iter().chain([end])),

@@ -1,6 +1,7 @@
 //! Ordered migrations. The database records the ones that it has, so each runs once.
 
 use coracle_runtime::{DatabaseConnection as _, DatabaseError, SqlValue};
+use futures_util::future::BoxFuture;
 use sha2::{Digest as _, Sha256};
 
 use crate::gateway::Connection;
@@ -76,27 +77,29 @@ impl MigrationError {
 /// # Errors
 ///
 /// Fails at the first migration that fails, or that differs from what the database has recorded.
-pub async fn migrate(
+pub fn migrate(
     mut connection: Connection,
     migrations: Vec<Migration>,
-) -> Result<Vec<String>, MigrationError> {
-    let mut applied = Vec::new();
-    for (position, migration) in (1..).zip(migrations) {
-        let name = migration.name.clone();
-        match apply(&mut connection, position, migration).await {
-            Ok(true) => applied.push(name),
-            Ok(false) => {}
-            // Dropping the connection rolls back.
-            Err(cause) => {
-                return Err(MigrationError {
-                    name,
-                    cause,
-                    applied,
-                });
+) -> BoxFuture<'static, Result<Vec<String>, MigrationError>> {
+    Box::pin(async move {
+        let mut applied = Vec::new();
+        for (position, migration) in (1..).zip(migrations) {
+            let name = migration.name.clone();
+            match apply(&mut connection, position, migration).await {
+                Ok(true) => applied.push(name),
+                Ok(false) => {}
+                // Dropping the connection rolls back.
+                Err(cause) => {
+                    return Err(MigrationError {
+                        name,
+                        cause,
+                        applied,
+                    });
+                }
             }
         }
-    }
-    Ok(applied)
+        Ok(applied)
+    })
 }
 
 /// Returns `false` if the database already has the migration.

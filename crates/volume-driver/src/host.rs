@@ -15,6 +15,7 @@ use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_engine::member_controller::{CopyCall, CopyOutcome, VolumeCopies};
 use coracle_member_handle::clock::Clock;
 use coracle_member_handle::reconciler::Reconciler;
+use coracle_os::task::spawn_on_thread;
 use coracle_peers::Peers;
 use coracle_raft::MemberId;
 use coracle_runtime::budget::{Budgets, Exhausted, Guard, Owner};
@@ -209,7 +210,7 @@ impl VolumeHost {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
         let host = Arc::clone(self);
-        match tokio::task::spawn_blocking(move || work(&host)).await {
+        match spawn_on_thread(move || work(&host)).await {
             Ok(result) => result,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // The runtime is shutting down, and is about to drop this task.

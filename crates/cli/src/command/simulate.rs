@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, bail};
 use coracle::simulation::{Detail, Progress, Simulation, SimulationError, Summary};
 use coracle::{Cluster, ClusterBuilder};
+use coracle_os::task::spawn_on_thread;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::args::simulate::{Check, Simulate};
@@ -207,7 +208,7 @@ async fn run_until_interrupted(simulation: Simulation) -> Result<Ended> {
         }
     };
     // The work starts at the first poll, by which time the signal has a listener.
-    let mut running = std::pin::pin!(async { tokio::task::spawn_blocking(work).await });
+    let mut running = std::pin::pin!(async { spawn_on_thread(work).await });
     tokio::select! {
         biased;
         () = interrupted() => is_interrupted.store(true, Ordering::Relaxed),

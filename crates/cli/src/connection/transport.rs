@@ -213,7 +213,7 @@ where
 {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // The task exits once the sender and the last response are dropped.
-    tokio::spawn(connection);
+    coracle_os::task::spawn(connection);
     Ok(sender)
 }
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{ImageAccess, ImageError, ImageInfo, Login, canonical_image_name};
 use futures_util::future::BoxFuture;
 use http::header::ACCEPT;
@@ -106,10 +107,9 @@ impl Fetcher {
                     let store = Arc::clone(store);
                     let name = name.to_owned();
                     let canonical = canonical.to_owned();
-                    let stored = tokio::task::spawn_blocking(move || {
-                        store.insert_fetched(&name, &canonical, fetched)
-                    })
-                    .await;
+                    let stored =
+                        spawn_on_thread(move || store.insert_fetched(&name, &canonical, fetched))
+                            .await;
                     stored
                         .map_err(|error| failed(error.to_string()))?
                         .map_err(|error| failed(super::error::chain(&error)))?

@@ -4,6 +4,7 @@ use std::io::SeekFrom;
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_os::task::spawn_on_thread;
 use coracle_outbound::{HttpError, Response};
 use http::header::RANGE;
 use http::{HeaderValue, Method, StatusCode};
@@ -198,6 +199,6 @@ pub(super) async fn wasm(file: NamedTempFile) -> Result<NamedTempFile, FetchErro
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FetchError> + Send + 'static,
 ) -> Result<T, FetchError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_on_thread(work).await;
     done.unwrap_or_else(|error| Err(FetchError::Failed(format!("the runtime failed: {error}"))))
 }

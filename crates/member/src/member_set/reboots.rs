@@ -61,7 +61,7 @@ impl MemberSet {
         let mut latest = self.reboots.latest.lock();
         let previous = latest.remove(&id);
         let starting = start(self.reboots.set.clone(), id, interrupted.clone(), beginning);
-        let task = coracle_network::task::spawn(async move {
+        let task = coracle_os::task::spawn(async move {
             // The crash has interrupted the previous reboot, which may still have to clean up.
             if let Some(previous) = previous {
                 let _ = previous.task.await;

@@ -156,7 +156,7 @@ pub(super) async fn join(
         if api.replica.is_current() {
             cleanup.await;
         } else {
-            drop(coracle_network::task::spawn(cleanup));
+            drop(coracle_os::task::spawn(cleanup));
         }
     }
     let host = Arc::new(Host {

@@ -117,7 +117,7 @@ pub(crate) async fn by_socket(address: SocketAddr) -> io::Result<ByteStream> {
     let socket = UdpSocket::bind(any).await?;
     socket.connect(address).await?;
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
-    crate::task::spawn(async move {
+    coracle_os::task::spawn(async move {
         let _ = forward(&socket, ours).await;
     });
     Ok(Box::pin(theirs.compat()))

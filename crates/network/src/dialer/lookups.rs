@@ -28,7 +28,7 @@ pub(super) async fn lookup(
     let slot = plane.lookup_threads.lasting_slot(&owner).await;
     let host = host.to_owned();
     // Nothing interrupts the resolver, so a task keeps the slot even if the client gives up.
-    let task = crate::task::spawn(async move {
+    let task = coracle_os::task::spawn(async move {
         let _slot = slot;
         coracle_outbound::lookup(&host, port).await
     });

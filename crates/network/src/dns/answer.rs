@@ -125,7 +125,7 @@ fn answer_locally(
 pub(crate) fn connect(plane: &Arc<DataPlane>, client: Owner) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(64 << 10);
     let plane = Arc::clone(plane);
-    crate::task::spawn(async move { serve_stream(&plane, ours, &client).await });
+    coracle_os::task::spawn(async move { serve_stream(&plane, ours, &client).await });
     Box::pin(theirs.compat())
 }
 

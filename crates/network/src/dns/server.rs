@@ -68,7 +68,7 @@ impl Server {
             let datagrams =
                 serve_datagrams(Arc::clone(&plane), Arc::new(self.datagrams), closed.clone());
             // UDP gets its own task, so that a datagram does not also poll the TCP listener.
-            let datagrams = crate::task::spawn(datagrams);
+            let datagrams = coracle_os::task::spawn(datagrams);
             serve_connections(plane, self.connections, closed).await;
             let _ = datagrams.await;
         })
@@ -116,7 +116,7 @@ pub(crate) async fn serve_datagrams(
                 };
                 let plane = Arc::clone(&plane);
                 let socket = Arc::clone(&socket);
-                crate::task::spawn(async move {
+                coracle_os::task::spawn(async move {
                     let owner = owner_at(&plane, client.ip());
                     if let Some(reply) = upstream_query.answer(&plane, &owner).await {
                         let _ = socket.send_to(&reply, client).await;

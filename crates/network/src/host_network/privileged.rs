@@ -113,7 +113,7 @@ impl Executor {
                 let queue = Queue::bind()?;
                 let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
                 let source = stream.local_addr()?;
-                crate::task::spawn(relay(queue, stream));
+                coracle_os::task::spawn(relay(queue, stream));
                 Ok(source.to_string())
             }
         }
@@ -325,7 +325,7 @@ impl Helper {
         let (commands, pending) = mpsc::channel(COMMANDS_MAX);
         Ok(Self {
             commands,
-            ended: crate::task::spawn(exchange_commands(stream, pending)),
+            ended: coracle_os::task::spawn(exchange_commands(stream, pending)),
         })
     }
 }

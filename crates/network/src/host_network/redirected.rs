@@ -71,7 +71,7 @@ impl Handshakes {
             ));
         }
         stream.set_nodelay(true)?;
-        Ok(crate::task::spawn(async move {
+        Ok(coracle_os::task::spawn(async move {
             let (input, mut output) = stream.split();
             let (verdicts, mut decided) = mpsc::channel(HANDSHAKES_MAX);
             let reading = async {
@@ -82,7 +82,7 @@ impl Handshakes {
                     } else {
                         let deciding =
                             Arc::clone(&self).decide(Arc::clone(&plane), syn, verdicts.clone());
-                        crate::task::spawn(closed.clone().run_until_cancelled_owned(deciding));
+                        coracle_os::task::spawn(closed.clone().run_until_cancelled_owned(deciding));
                     }
                 }
             };
@@ -289,9 +289,9 @@ pub(super) fn know(
     let plane = Arc::clone(plane);
     let closed = closed.clone();
     if is_dns(&plane, to) {
-        crate::task::spawn(dns::serve_datagrams(plane, socket, closed));
+        coracle_os::task::spawn(dns::serve_datagrams(plane, socket, closed));
     } else {
-        crate::task::spawn(take(plane, socket, to, closed));
+        coracle_os::task::spawn(take(plane, socket, to, closed));
     }
     Ok(port)
 }
@@ -386,7 +386,7 @@ async fn receive(
                 continue;
             };
             let plane = Arc::clone(plane);
-            crate::task::spawn(async move {
+            coracle_os::task::spawn(async move {
                 let owner = dialer::owner_at(&plane, from.ip());
                 let answer = dns::answer(&plane, &datagram, dns::Transport::Udp, &owner);
                 if let Some(answer) = answer.await {

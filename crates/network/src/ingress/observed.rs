@@ -77,5 +77,5 @@ fn report(plane: &Arc<DataPlane>, service: &ObjectKey, errors: ServerErrors) {
     let message = errors.to_string();
     let record = EventRecord::new(service, uid, EventType::Warning, "ServerErrors", message);
     let mut reporter = Reporter::new(plane, super::COMPONENT);
-    crate::task::spawn(async move { reporter.report(&record).await });
+    coracle_os::task::spawn(async move { reporter.report(&record).await });
 }

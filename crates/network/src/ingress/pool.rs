@@ -173,7 +173,7 @@ impl Pool {
             let mut settings = Http1Builder::new();
             settings.max_buf_size(READ_BYTES_MAX);
             let (sender, driver) = http1_with(settings, stream).await?;
-            tokio::spawn(driver);
+            coracle_os::task::spawn(driver);
             return Ok(PooledSender {
                 sender: Sender::Http1(sender),
                 connection,
@@ -188,7 +188,7 @@ impl Pool {
             // others.
             .initial_connection_window_size(WINDOW_BYTES * STREAMS_MAX as u32);
         let (sender, driver) = http2_with(settings, stream).await?;
-        tokio::spawn(driver);
+        coracle_os::task::spawn(driver);
         let pooled = PooledSender {
             sender: Sender::Http2(sender, Stream::default()),
             connection,
@@ -224,7 +224,7 @@ impl Pool {
         }
         // A body is still streaming, so wait in the background for the connection to become free.
         let pool = Arc::clone(self);
-        crate::task::spawn(async move {
+        coracle_os::task::spawn(async move {
             if let Sender::Http1(sender) = &mut pooled.sender
                 && sender.ready().await.is_ok()
             {
@@ -256,7 +256,7 @@ impl Pool {
         });
         state.count += 1;
         if !std::mem::replace(&mut state.is_swept, true) {
-            crate::task::spawn(Arc::clone(self).sweep());
+            coracle_os::task::spawn(Arc::clone(self).sweep());
         }
     }
 

@@ -105,7 +105,7 @@ impl Flows {
                 () = gone => Ok(()),
             }
         };
-        crate::task::spawn(async move {
+        coracle_os::task::spawn(async move {
             if let Some(Err(error)) = closed.run_until_cancelled(carrying).await {
                 tracing::debug!(client = %ends.0, at = %ends.1, %error, "a flow of datagrams ended");
             }

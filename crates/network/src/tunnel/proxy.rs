@@ -141,7 +141,7 @@ pub(crate) fn relay(
             .ok_or_else(|| unreachable("it switched protocols without an upgrade request"))?;
         let here = hyper::upgrade::on(&mut response);
         let shutdown = plane.shutdown.clone();
-        crate::task::spawn(async move {
+        coracle_os::task::spawn(async move {
             let _permit = permit;
             shutdown
                 .run_until_cancelled(copy_upgraded(here, client))

@@ -166,7 +166,7 @@ impl Coding {
 pub(super) fn messages(socket: WebSocket, coding: Coding) -> (Outgoing, Incoming) {
     let (mut sink, source) = socket.split();
     let (outgoing, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
-    crate::task::spawn(async move {
+    coracle_os::task::spawn(async move {
         while let Some(chunk) = chunks.recv().await {
             if sink.send(coding.encode(chunk)).await.is_err() {
                 return;
@@ -221,14 +221,14 @@ where
             "unable to upgrade: the server speaks {spoken} only"
         )));
     };
-    crate::task::spawn(async move {
+    coracle_os::task::spawn(async move {
         let connection = match upgrade.await {
             Ok(connection) => TokioIo::new(connection),
             Err(error) => return tracing::debug!(%error, "a connection was not upgraded"),
         };
         let (reader, mut writer) = tokio::io::split(connection);
         let (outgoing, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
-        crate::task::spawn(async move {
+        coracle_os::task::spawn(async move {
             while let Some(chunk) = chunks.recv().await {
                 if writer.write_all(&chunk).await.is_err() {
                     return;

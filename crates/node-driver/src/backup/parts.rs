@@ -75,7 +75,7 @@ pub fn stream(
 ) -> BackupStream {
     let (finished, final_report) = oneshot::channel();
     let (out, chunks) = mpsc::channel(CHUNKS_MAX);
-    let task = coracle_network::task::spawn(async move {
+    let task = coracle_os::task::spawn(async move {
         let mut writer = Writer {
             pieces,
             report,

@@ -7,6 +7,7 @@ use coracle_apiserver::ServerOptions;
 use coracle_apiserver::rbac::check_call;
 use coracle_routes::types::CallParameters;
 use coracle_runtime_wasm::CallErrorKind;
+use futures_util::future::BoxFuture;
 
 use super::{CallContext, ComponentClient};
 
@@ -33,31 +34,34 @@ pub fn authorize(
 
 /// Performs the call. The response body is the result as one line of WAVE, or empty if there is
 /// none.
-pub async fn respond(
+pub fn respond<'a>(
     context: CallContext,
-    target: &CallParameters,
-    body: &[u8],
-    traceparent: Option<&str>,
-) -> Result<Response, Status> {
-    let client = client(context, target)?;
-    let call = str::from_utf8(body).map_err(|_| Status::bad_request("the call is not UTF-8"))?;
-    let mut call = client.call_wave(call);
-    if let Some(traceparent) = traceparent {
-        call = call.traceparent(traceparent);
-    }
-    let result = call.await.map_err(|error| {
-        let (code, reason) = match error.kind() {
-            CallErrorKind::NotFound => (404, Reason::NotFound),
-            CallErrorKind::Invalid => (400, Reason::BadRequest),
-            CallErrorKind::Unavailable => (503, Reason::ServiceUnavailable),
-            CallErrorKind::Timeout => (504, Reason::Timeout),
-            CallErrorKind::Unknown => (502, Reason::InternalError),
-            _ => (500, Reason::InternalError),
-        };
-        Status::failure(code, Some(reason), error.to_string())
-    })?;
-    Ok(Response::text(
-        200,
-        result.map_or_else(String::new, |result| result + "\n"),
-    ))
+    target: &'a CallParameters,
+    body: &'a [u8],
+    traceparent: Option<&'a str>,
+) -> BoxFuture<'a, Result<Response, Status>> {
+    Box::pin(async move {
+        let client = client(context, target)?;
+        let call =
+            str::from_utf8(body).map_err(|_| Status::bad_request("the call is not UTF-8"))?;
+        let mut call = client.call_wave(call);
+        if let Some(traceparent) = traceparent {
+            call = call.traceparent(traceparent);
+        }
+        let result = call.await.map_err(|error| {
+            let (code, reason) = match error.kind() {
+                CallErrorKind::NotFound => (404, Reason::NotFound),
+                CallErrorKind::Invalid => (400, Reason::BadRequest),
+                CallErrorKind::Unavailable => (503, Reason::ServiceUnavailable),
+                CallErrorKind::Timeout => (504, Reason::Timeout),
+                CallErrorKind::Unknown => (502, Reason::InternalError),
+                _ => (500, Reason::InternalError),
+            };
+            Status::failure(code, Some(reason), error.to_string())
+        })?;
+        Ok(Response::text(
+            200,
+            result.map_or_else(String::new, |result| result + "\n"),
+        ))
+    })
 }

@@ -211,7 +211,7 @@ async fn connect(
     let (client, driver) = MultiplexedConnection::new_with_config(&login, stream, config).await?;
     Ok(Connection {
         client,
-        driver: AbortOnDropHandle::new(tokio::spawn(driver)),
+        driver: AbortOnDropHandle::new(coracle_os::task::spawn(driver)),
         secret,
     })
 }

@@ -3,6 +3,7 @@
 
 use coracle_disk::DataDirectory;
 use coracle_node::{Checkpoint, CheckpointError};
+use coracle_os::task::spawn_on_thread;
 
 /// Why a stored checkpoint cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -38,9 +39,7 @@ impl CheckpointStore {
             self.directory
                 .write(&self.file, &serde_json::to_vec(&checkpoint)?)
         };
-        let written = tokio::task::spawn_blocking(write)
-            .await
-            .map_err(CheckpointError::new)?;
+        let written = spawn_on_thread(write).await.map_err(CheckpointError::new)?;
         written.map_err(|error| {
             tracing::error!(%error, "the node's checkpoint cannot be written");
             CheckpointError::new(error)

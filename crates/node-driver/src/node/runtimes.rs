@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_base::Timestamp;
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     ByteStream, Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError,
@@ -261,7 +262,7 @@ impl Runtimes {
         handle.spawn(async move {
             let name = image.clone();
             let looking = Arc::clone(&wasm);
-            let is_wasm = tokio::task::spawn_blocking(move || looking.has(&name))
+            let is_wasm = spawn_on_thread(move || looking.has(&name))
                 .await
                 .unwrap_or(false);
             if is_wasm {

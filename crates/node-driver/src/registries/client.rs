@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_node::Keyring;
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{Login, canonical_image_name};
 use docker_credential::{CredentialRetrievalError, DockerCredential};
 
@@ -40,7 +41,7 @@ pub async fn push_image(
 /// helpers.
 pub(crate) async fn user_logins(image: &str) -> Vec<Login> {
     let image = image.to_owned();
-    let lookup = tokio::task::spawn_blocking(move || docker_logins(&image));
+    let lookup = spawn_on_thread(move || docker_logins(&image));
     match tokio::time::timeout(HELPER_TIMEOUT, lookup).await {
         Ok(Ok(logins)) => logins,
         Ok(Err(error)) => {

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bollard::Docker;
 use bollard::query_parameters::InspectContainerOptions;
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{ContainerId, LOOPBACK_PORTS_MAX, RuntimeEvent};
 
 use crate::shared::{Shared, State};
@@ -47,7 +48,7 @@ pub(crate) async fn report(shared: &Shared) {
         let Some(Known { pid, reported }) = known else {
             continue;
         };
-        let reading = tokio::task::spawn_blocking(move || read(pid, &tracked.docker));
+        let reading = spawn_on_thread(move || read(pid, &tracked.docker));
         let ports = reading.await.ok().flatten();
         let ports = ports.unwrap_or_else(|| reported.clone());
         if ports != reported {

@@ -39,7 +39,7 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
     };
     tracked.reading.send_replace(false);
     let shared = Arc::clone(shared);
-    tokio::spawn(async move {
+    coracle_os::task::spawn(async move {
         let cursors = [LogStream::Stdout, LogStream::Stderr]
             .map(|output| shared.host.logged_until(&id, output));
         let mut reader = Reader::new(cursors, tracked.tty);

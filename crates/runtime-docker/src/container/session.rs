@@ -194,7 +194,7 @@ fn join(
     *closed_signal = Some(is_over);
     let (stdout_writer, stdout) = duplex(OUTPUT_BYTES);
     let (stderr_writer, stderr) = duplex(OUTPUT_BYTES);
-    tokio::spawn(forward(output.boxed(), stdout_writer, stderr_writer, over));
+    coracle_os::task::spawn(forward(output.boxed(), stdout_writer, stderr_writer, over));
     let reader = |is_requested: bool, stream: DuplexStream| {
         is_requested.then(|| Box::pin(stream.compat()) as ByteReader)
     };
@@ -238,7 +238,7 @@ fn resize(docker: &Docker, terminal: Terminal) -> Resize {
         height: 0,
     });
     let docker = docker.clone();
-    tokio::spawn(async move {
+    coracle_os::task::spawn(async move {
         while sizes.changed().await.is_ok() {
             let size = *sizes.borrow_and_update();
             let h = i32::from(size.height);

@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_base::OrderBy as _;
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::budget::{Budget, Resource};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -281,7 +282,7 @@ impl Unloader {
             return Ok(work(self));
         }
         let this = Arc::clone(self);
-        tokio::task::spawn_blocking(move || work(&this)).await
+        spawn_on_thread(move || work(&this)).await
     }
 }
 

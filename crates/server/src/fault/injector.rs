@@ -366,7 +366,7 @@ impl Injector {
             watches.cancel();
         }
         let injector = Arc::clone(self);
-        coracle_network::task::spawn(async move {
+        coracle_os::task::spawn(async move {
             hold.ended().await;
             injector.note("the outage ends".into());
             drop(hold);

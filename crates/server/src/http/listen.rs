@@ -16,6 +16,7 @@ use coracle_network::discard_unread;
 use coracle_peers::credentials::{CONTROL, is_peer};
 use coracle_peers::{Network, Transport, unbuffered};
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use socket2::{SockRef, TcpKeepalive};
@@ -81,48 +82,54 @@ pub struct Endpoints {
 }
 
 /// Accepts connections until the cluster stops.
-pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, endpoints: Endpoints) {
-    #[cfg(unix)]
-    let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    #[cfg(not(unix))]
-    let descriptors = None;
-    let connections = Connections::new(server.access.requests.limits(), descriptors);
-    let tasks = TaskTracker::new();
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = server.replica.shutdown.cancelled() => break,
-        };
-        let (stream, from) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                // This usually means that file descriptors have run out, so give others time to
-                // close theirs.
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(Duration::from_millis(50)).await;
+pub fn serve(
+    server: Arc<HttpServer>,
+    listener: TcpListener,
+    endpoints: Endpoints,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        #[cfg(unix)]
+        let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        #[cfg(not(unix))]
+        let descriptors = None;
+        let connections = Connections::new(server.access.requests.limits(), descriptors);
+        let tasks = TaskTracker::new();
+        loop {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = server.replica.shutdown.cancelled() => break,
+            };
+            let (stream, from) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    // This usually means that file descriptors have run out, so give others time to
+                    // close theirs.
+                    tracing::warn!(%error, "cannot accept a connection");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            };
+            let Some(guard) = connections.enter(from.ip()) else {
+                tracing::debug!(%from, "too many connections are open");
                 continue;
-            }
-        };
-        let Some(guard) = connections.enter(from.ip()) else {
-            tracing::debug!(%from, "too many connections are open");
-            continue;
-        };
-        let endpoints = endpoints.clone();
-        let server = Arc::clone(&server);
-        coracle_network::task::spawn(tasks.track_future(async move {
-            tokio::select! {
-                () = connection(&server, endpoints, stream, from, guard.reserved.clone()) => {}
-                () = guard.displaced() => {}
-            }
-        }));
-    }
-    drop(listener);
-    // The process is about to exit, and the request that has removed this member may still be
-    // waiting for its response.
-    if server.supervisor.removed.load(Ordering::Relaxed) {
-        tasks.close();
-        let _ = tokio::time::timeout(SHUTDOWN_GRACE, tasks.wait()).await;
-    }
+            };
+            let endpoints = endpoints.clone();
+            let server = Arc::clone(&server);
+            coracle_os::task::spawn(tasks.track_future(async move {
+                tokio::select! {
+                    () = connection(&server, endpoints, stream, from, guard.reserved.clone()) => {}
+                    () = guard.displaced() => {}
+                }
+            }));
+        }
+        drop(listener);
+        // The process is about to exit, and the request that has removed this member may still be
+        // waiting for its response.
+        if server.supervisor.removed.load(Ordering::Relaxed) {
+            tasks.close();
+            let _ = tokio::time::timeout(SHUTDOWN_GRACE, tasks.wait()).await;
+        }
+    })
 }
 
 /// Performs the TLS handshake. For a peer connection, also returns the peer network.

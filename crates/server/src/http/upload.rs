@@ -12,6 +12,7 @@ use coracle_node_driver::images::{
     ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, ImageRecord, is_archive, is_for_docker,
 };
 use coracle_runtime::budget::{Budget, Budgets, Owner, Resource, limit_with_share};
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _, stream};
 
 use super::request_body::{RequestBody, timed_out, unreadable};
@@ -27,30 +28,36 @@ pub fn upload_slots(budgets: &Budgets) -> Budget {
 }
 
 /// Imports an uploaded image under `name`.
-pub async fn image(server: &HttpServer, name: &str, body: Body) -> Result<ImageRecord, Status> {
-    let stall = server.access.requests.limits().stall;
-    // An archive's image type is known only once all of it has been read. An archive that is too
-    // large for WebAssembly, or of unknown size, goes to Docker without inspection.
-    let may_be_wasm = body
-        .size_hint()
-        .upper()
-        .is_some_and(|size| size <= IMAGE_BYTES_MAX as u64);
-    let (head, rest) = split_head(body, stall).await?;
-    let passes_through = is_archive(&head) && !may_be_wasm;
-    let full_body = stream::iter([Ok(head)]).chain(rest);
-    if passes_through {
-        return server
-            .images
-            .load(name, bounded(full_body, stall, ARCHIVE_BYTES_MAX))
-            .await;
-    }
-    let slot = server.access.image_uploads.take(&Owner::image(name), 1);
-    let _slot = slot.await.map_err(Status::internal)?;
-    // No flow is charged, because the slot already limits this memory.
-    let bytes = RequestBody::admit(None, Body::from_stream(full_body))?
-        .read(server, IMAGE_BYTES_MAX)
-        .await?;
-    store(server, name, bytes).await
+pub fn image<'a>(
+    server: &'a HttpServer,
+    name: &'a str,
+    body: Body,
+) -> BoxFuture<'a, Result<ImageRecord, Status>> {
+    Box::pin(async move {
+        let stall = server.access.requests.limits().stall;
+        // An archive's image type is known only once all of it has been read. An archive that is too
+        // large for WebAssembly, or of unknown size, goes to Docker without inspection.
+        let may_be_wasm = body
+            .size_hint()
+            .upper()
+            .is_some_and(|size| size <= IMAGE_BYTES_MAX as u64);
+        let (head, rest) = split_head(body, stall).await?;
+        let passes_through = is_archive(&head) && !may_be_wasm;
+        let full_body = stream::iter([Ok(head)]).chain(rest);
+        if passes_through {
+            return server
+                .images
+                .load(name, bounded(full_body, stall, ARCHIVE_BYTES_MAX))
+                .await;
+        }
+        let slot = server.access.image_uploads.take(&Owner::image(name), 1);
+        let _slot = slot.await.map_err(Status::internal)?;
+        // No flow is charged, because the slot already limits this memory.
+        let bytes = RequestBody::admit(None, Body::from_stream(full_body))?
+            .read(server, IMAGE_BYTES_MAX)
+            .await?;
+        store(server, name, bytes).await
+    })
 }
 
 /// Imports a whole file into the stores of this process.

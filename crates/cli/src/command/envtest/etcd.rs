@@ -73,7 +73,7 @@ pub(super) async fn run(mut flags: Flags) -> Result<()> {
             )))
         });
         let mut server = hyper::server::conn::http1::Builder::new();
-        tokio::spawn(
+        coracle_os::task::spawn(
             server
                 .timer(TokioTimer::new())
                 .serve_connection(TokioIo::new(stream), service),
@@ -111,7 +111,7 @@ pub(super) async fn claim(url: &str) -> Result<()> {
     let register = async {
         let stream = TokioIo::new(TcpStream::connect(address_of(url)?).await.ok()?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.ok()?;
-        tokio::spawn(connection);
+        coracle_os::task::spawn(connection);
         let request = Request::post(CLAIM)
             .header("host", "etcd")
             .body(Empty::<Bytes>::new())

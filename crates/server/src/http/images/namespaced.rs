@@ -95,7 +95,7 @@ pub(in crate::http) async fn import(
     let server = Arc::clone(server);
     // The store finishes an import even if the client leaves. A task keeps the lock until then, or
     // the next import would not count this one.
-    let task = coracle_network::task::spawn(async move {
+    let task = coracle_os::task::spawn(async move {
         let _lock = lock;
         let store = upload::store(&server, &name, bytes);
         copies.import(client, &name, store).await
