@@ -240,7 +240,7 @@ async fn an_initialized_python_plugin_gets_a_warning_about_random_whose_remedy_w
     let _logging = tracing::subscriber::set_default(subscriber);
 
     let builder = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual);
-    let cluster = builder.start().await.expect("the cluster starts");
+    let cluster = builder.nodes(1).start().await.expect("the cluster starts");
     let plugin = cluster
         .plugin::<dice::Dice>("dice")
         .wasm(std::fs::read(file).expect("the plugin is built"))
