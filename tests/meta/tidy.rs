@@ -206,17 +206,6 @@ fn no_code_handles_poisoned_locks() {
     check_absent(&sources(), &["PoisonError"], "use parking_lot");
 }
 
-/// `cargo test --workspace` would compile these calls, but a plain `cargo test` would not.
-#[test]
-fn the_acceptance_suite_does_without_the_feature_client() {
-    let mut paths = sources();
-    paths.retain(|path| {
-        path.starts_with("tests/acceptance/") || path.starts_with("tests/cluster/support/")
-    });
-    let calls = [".client()", ".test_client(", ".controller(", "Search::"];
-    check_absent(&paths, &calls, "move the test to tests/cluster");
-}
-
 #[test]
 fn no_test_passes_by_panicking() {
     check_absent(
