@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 
 use serde_json::Value;
 
@@ -47,7 +48,12 @@ pub(crate) struct Dependency {
 }
 
 impl Metadata {
-    pub(crate) fn read() -> Self {
+    pub(crate) fn read() -> &'static Self {
+        static METADATA: LazyLock<Metadata> = LazyLock::new(Metadata::ask_cargo);
+        &METADATA
+    }
+
+    fn ask_cargo() -> Self {
         let output = Command::new(env!("CARGO"))
             .args([
                 "metadata",

@@ -32,8 +32,7 @@ impl Bytes {
     pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
         if end > self.now.len() {
-            self.now.resize(end, 0);
-            self.lengths.push(end);
+            self.resize(end);
         }
         self.now[offset..end].copy_from_slice(bytes);
         self.touch(offset, end);
@@ -41,10 +40,16 @@ impl Bytes {
 
     pub(super) fn set_length(&mut self, length: usize) {
         let before = self.now.len();
-        self.now.resize(length, 0);
-        self.lengths.push(length);
+        self.resize(length);
         // Truncated bytes come back as zeros when the file grows again.
         self.touch(length, before);
+    }
+
+    fn resize(&mut self, length: usize) {
+        // Unoptimized, `Vec::resize` writes byte by byte, which took two fifths of the tests' time.
+        self.now.truncate(length);
+        self.now.append(&mut vec![0; length - self.now.len()]);
+        self.lengths.push(length);
     }
 
     fn touch(&mut self, from: usize, to: usize) {
