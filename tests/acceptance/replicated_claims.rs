@@ -3,12 +3,10 @@
 use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Router};
+use coracle::Cluster;
 use coracle::function::Context;
-use coracle::{Cluster, ErrorKind};
 
-use crate::support::claims::{
-    IMAGE, TIMEOUT, claim, survives_the_loss_of_its_member, until_runs_on, workload,
-};
+use crate::support::claims::{IMAGE, TIMEOUT, claim, survives_the_loss_of_its_member, workload};
 use crate::support::waiting::eventually;
 
 const NOTES: &str = "/data/notes";
@@ -76,32 +74,5 @@ async fn a_function_saves_to_a_claim_of_either_class_when_all_members_shut_down(
             .await;
             cluster.shutdown().await.unwrap();
         }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_shutdown_fails_if_a_pods_last_changes_reach_no_majority() {
-    let saver = async |context: Context| {
-        context.termination().await;
-        context.write(NOTES, "last").await
-    };
-    let directory = tempfile::tempdir().unwrap();
-    let builder = Cluster::builder().name("node").members(3);
-    let builder = builder.data_dir(directory.path().join("data"));
-    let cluster = builder.function(IMAGE, saver).start().await.unwrap();
-    for object in [claim("4Mi"), workload("StatefulSet", 1, "1")] {
-        cluster.apply(object).await.unwrap();
-    }
-    let ready = cluster.wait_for("pod/notes-0", "Ready", TIMEOUT);
-    ready.await.unwrap();
-    let writer = until_runs_on(&cluster, |_| true).await;
-    for other in (1..=3).filter(|member| *member != writer) {
-        cluster.member(other).kill();
-    }
-
-    for handle in [cluster.clone(), cluster] {
-        let error = handle.shutdown().await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unsaved);
-        assert!(error.to_string().contains("default/data"), "{error}");
     }
 }

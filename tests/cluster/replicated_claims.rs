@@ -1,7 +1,8 @@
 //! Claims of the class `replicated`, written by a real guest, with default settings.
 
 use coracle::api::{Method, Request, UserInfo};
-use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition};
+use coracle::function::Context;
+use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition, ErrorKind};
 use coracle_api::json::items;
 use coracle_api::typed::PersistentVolume;
 use coracle_test_targets::needs_wasm_targets;
@@ -175,4 +176,32 @@ async fn a_claim_is_revived_on_the_node_that_a_recovery_has_renamed() {
     until_served(&cluster, "first", TIMEOUT).await;
     add(&cluster, "second").await;
     cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn a_shutdown_fails_if_a_pods_last_changes_reach_no_majority() {
+    let saver = async |context: Context| {
+        context.termination().await;
+        context.write("/data/notes", "last").await
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let builder = Cluster::builder().name("node").members(3);
+    let builder = builder.data_dir(directory.path().join("data"));
+    let cluster = builder.function(IMAGE, saver).start().await.unwrap();
+    for object in [claim("4Mi"), workload("StatefulSet", 1, "1")] {
+        cluster.apply(object).await.unwrap();
+    }
+    let ready = cluster.wait_for("pod/notes-0", "Ready", TIMEOUT);
+    ready.await.unwrap();
+    let writer = until_runs_on(&cluster, |_| true).await;
+    for other in (1..=3).filter(|member| *member != writer) {
+        cluster.member(other).kill();
+    }
+
+    for handle in [cluster.clone(), cluster] {
+        let error = handle.shutdown().await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsaved);
+        assert!(error.to_string().contains("default/data"), "{error}");
+    }
 }
