@@ -41,6 +41,7 @@ const SMOKE_TESTS: &[&str] = &[
 fn main() -> ExitCode {
     match std::env::args().nth(1).as_deref() {
         Some(endurance::COMMAND) => return endurance::run(),
+        Some("python-plugin") => return guests::languages::python_plugin(),
         Some(owner::COMMAND) => return owner::run(),
         Some(small_machine::COMMAND) => return small_machine::run(),
         Some(what_works_where::COMMAND) => return what_works_where::run_column(),

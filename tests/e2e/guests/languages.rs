@@ -1,7 +1,7 @@
 //! The programs of `docs/reference/guests`, built by their own toolchains and run as pods.
 
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, ExitCode};
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,6 @@ use crate::tests;
 
 tests! {
     a_program_in_python_says_that_it_compiles_and_is_served: [Python("componentize_py")],
-    an_initialized_python_plugin_gets_a_warning_about_random_whose_remedy_works: [Python("componentize_py")],
     a_program_in_c_is_served: [Python("ziglang")],
     a_program_in_zig_is_served: [Python("ziglang")],
     programs_in_rust_are_served: [WasmTargets],
@@ -220,8 +219,10 @@ class WitWorld(wit_world.WitWorld):
 ";
 }
 
+/// Checks that an initialized Python plugin can print and use files, and that it gets a warning
+/// about `random` whose remedy works. Only `.ci/nightly` runs this, because it compiles Python twice.
 #[tokio::main(flavor = "current_thread", start_paused = true)]
-async fn an_initialized_python_plugin_gets_a_warning_about_random_whose_remedy_works() {
+pub(crate) async fn python_plugin() -> ExitCode {
     let user = User::new();
     let file = user.path("dice.wasm");
     python_component("dice", &[dice::WIT, dice::SOURCE].concat(), &file, || {
@@ -260,4 +261,5 @@ async fn an_initialized_python_plugin_gets_a_warning_about_random_whose_remedy_w
     let log = std::fs::read_to_string(user.path("log")).expect("the log is text");
     assert!(log.contains("call `random.seed()`"), "{log}");
     cluster.shutdown().await.expect("the cluster stops");
+    ExitCode::SUCCESS
 }
