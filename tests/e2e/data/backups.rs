@@ -9,6 +9,7 @@ use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, program
 use crate::tests;
 
 tests! {
+    a_claim_that_waits_for_its_restore_is_missing_from_a_backup_instead_of_empty: [],
     deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes: [WasmTargets],
     a_deleted_namespace_comes_back_with_its_secrets_keys_and_database: [],
     one_key_opens_the_backups_of_all_members_and_a_stolen_one_opens_no_later_backup: [Members(2)],
@@ -333,4 +334,42 @@ fn a_dash_is_standard_output() {
     );
     run(&cluster, "list --kubeconfig joe").ok();
     assert!(!cluster.path("-").exists());
+}
+
+fn a_claim_that_waits_for_its_restore_is_missing_from_a_backup_instead_of_empty() {
+    let cluster = cluster_on_node_a();
+    let create = |name: &str, class: &str| {
+        let metadata = json!({"annotations": {"coracle.dev/restore-pending": "true"}});
+        let spec = json!({
+            "storageClassName": class,
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Gi"}},
+        });
+        cluster.create(
+            &format!("pvc/{name}"),
+            json!({"metadata": metadata, "spec": spec}),
+        );
+    };
+    create("unbound", "local");
+    for class in ["local", "replicated"] {
+        create(class, class);
+        let claim = format!("pvc/{class}");
+        cluster.annotate(&claim, "volume.kubernetes.io/selected-node", "a");
+        eventually("the claim is bound", || {
+            let phase = cluster.field(&claim, "/status/phase");
+            (phase == "Bound").then_some(()).ok_or(phase)
+        });
+    }
+
+    let saved = run(&cluster, "snapshot save a.backup").fails();
+    let restored = run(&cluster, "snapshot restore a.backup -n default").fails();
+    let rebuilt = run(&cluster, "snapshot restore a.backup --data-dir new").fails();
+    for name in ["unbound", "local", "replicated"] {
+        let missing = format!("claim default/{name}: it was waiting");
+        check_has(&saved, &missing);
+        check_has(&rebuilt, &missing);
+        check_has(&restored, &format!("persistentvolumeclaim/{name} need"));
+        let restore = format!("volume restore {name} --from a.backup");
+        check_has(&run(&cluster, &restore).fails(), "has no files");
+    }
 }

@@ -230,10 +230,8 @@ impl PartIndex {
             .filter(|volume| PersistentVolume(volume).is_reserved_for(claim))
             .unwrap_or_default();
         let typed = PersistentVolume(&volume);
-        let files = if typed.awaits_restore() && typed.converting_from().is_none() {
-            Some(Contents::Missing(
-                "it was waiting for a restore itself".into(),
-            ))
+        let files = if parts::volume_lacks_files(typed) || parts::unbound_claim_lacks_files(claim) {
+            Some(Contents::Missing(PartError::AwaitsRestore.to_string()))
         } else {
             let part = self.volumes.get(typed.metadata().name()).cloned();
             part.or_else(|| parts::has_files(&volume).then(Contents::not_saved))

@@ -4,9 +4,9 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use coracle_api::resources::PERSISTENT_VOLUMES;
-use coracle_api::storage::{DIRECTORY, attribute};
-use coracle_api::typed::PersistentVolume;
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_api::storage::{DIRECTORY, RESTORE_PENDING, attribute};
+use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_base::{OrderBy as _, wire};
 use coracle_disk::{BackupPieces, BackupSections};
 use coracle_peers::transfer::{self, CHUNKS_MAX, Chunks};
@@ -36,6 +36,8 @@ pub(super) enum PartError {
     },
     #[error("no node has it")]
     NoHolder,
+    #[error("it was waiting for a restore itself")]
+    AwaitsRestore,
     /// The message that the backup file has for this part.
     #[error("{0}")]
     Recorded(String),
@@ -116,12 +118,23 @@ impl Writer {
         view: View,
     ) -> io::Result<()> {
         let stored: Vec<_> = view.list(&PERSISTENT_VOLUMES, None).cloned().collect();
+        let unbound = unbound_parts(&view);
         drop(view);
+        for part in unbound {
+            self.add(&part, Err(PartError::AwaitsRestore)).await?;
+        }
         for volume in stored {
-            let Some(holders) = holders_of(&volume.value(None)) else {
+            let value = volume.value(None);
+            let name = volume.key().name.to_string();
+            let claim = volume.attribute(attribute::CLAIM).to_owned();
+            if volume_lacks_files(PersistentVolume(&value)) {
+                let part = Part::Volume { name, claim };
+                self.add(&part, Err(PartError::AwaitsRestore)).await?;
+                continue;
+            }
+            let Some(holders) = holders_of(&value) else {
                 continue;
             };
-            let name = volume.key().name.to_string();
             let mut files = Err(PartError::NoHolder);
             for node in holders {
                 let sent = volumes.files(&node, &name).await;
@@ -130,7 +143,6 @@ impl Writer {
                     break;
                 }
             }
-            let claim = volume.attribute(attribute::CLAIM).to_owned();
             self.add(&Part::Volume { name, claim }, files).await?;
         }
         for (canonical, version, mut holders) in copies.for_backup().await {
@@ -193,6 +205,39 @@ impl Writer {
         }
         Ok(())
     }
+}
+
+/// Whether a volume is empty only because its files have not been restored yet.
+pub(super) fn volume_lacks_files(volume: PersistentVolume<'_>) -> bool {
+    volume.awaits_restore() && volume.converting_from().is_none()
+}
+
+/// Like [`volume_lacks_files`], for a claim that has no volume yet.
+pub(super) fn unbound_claim_lacks_files(claim: PersistentVolumeClaim<'_>) -> bool {
+    claim.volume_key().is_none()
+        && claim
+            .metadata()
+            .annotations()
+            .get(RESTORE_PENDING)
+            .is_some()
+}
+
+/// Returns a part for each unbound claim that lacks its files. The claim's UID stands in for the
+/// name of a volume.
+fn unbound_parts(view: &View) -> Vec<Part> {
+    let mut parts = Vec::new();
+    for object in view.list(&PERSISTENT_VOLUME_CLAIMS, None) {
+        let value = object.value(None);
+        let claim = PersistentVolumeClaim(&value);
+        if unbound_claim_lacks_files(claim) {
+            let metadata = claim.metadata();
+            parts.push(Part::Volume {
+                name: metadata.uid().to_owned(),
+                claim: format!("{}/{}", metadata.namespace(), metadata.name()),
+            });
+        }
+    }
+    parts
 }
 
 /// Whether a complete backup has a part for this volume.
