@@ -81,7 +81,13 @@ pub fn run_at(feature_level: u32) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&anyhow::Error::new(error).context("cannot start")),
     };
-    let code = match runtime.block_on(command::run(args)) {
+    let is_member = matches!(args.command, args::Command::Up(_) | args::Command::Join(_));
+    let mut outcome = runtime.block_on(command::run(args));
+    // A member's output is only a log, so a disk that was once full does not make its stop fail.
+    if !is_member {
+        outcome = outcome.and_then(|()| terminal::check_stdout());
+    }
+    let code = match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     };

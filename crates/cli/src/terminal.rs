@@ -1,6 +1,7 @@
 //! Terminal output and the CLI's own log.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::{ErrorKind, IsTerminal as _, Write as _};
+use std::sync::OnceLock;
 
 use clap::ValueEnum;
 use clap::builder::styling::{AnsiColor, Style};
@@ -19,10 +20,22 @@ pub(crate) enum Output {
     Yaml,
 }
 
-/// Prints a line to stdout. Unlike `println!`, it ignores write errors instead of panicking.
+/// The first failed write to stdout.
+static STDOUT_ERROR: OnceLock<std::io::Error> = OnceLock::new();
+
+/// Fails if output was lost, unless its reader wanted no more, like `head`.
+pub(crate) fn check_stdout() -> anyhow::Result<()> {
+    match STDOUT_ERROR.get() {
+        Some(error) if error.kind() != ErrorKind::BrokenPipe => {
+            anyhow::bail!("cannot write standard output: {error}")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Prints a line to stdout. Unlike `println!`, it leaves write errors to [`check_stdout`].
 pub(crate) fn print_line(line: &str) {
-    let mut out = std::io::stdout().lock();
-    let _ = writeln!(out, "{line}");
+    write(format!("{line}\n").as_bytes());
 }
 
 /// Prints a table to stdout. The first row is the header.
@@ -131,10 +144,14 @@ pub(crate) async fn interrupted_or_hung_up() {
     interrupted().await;
 }
 
-/// Writes bytes to stdout. Returns `false` if the reader has gone away.
+/// Writes bytes to stdout. Returns `false` if that fails, as when the reader has gone away.
 pub(crate) fn write(bytes: &[u8]) -> bool {
     let mut out = std::io::stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).is_ok()
+    let Err(error) = out.write_all(bytes).and_then(|()| out.flush()) else {
+        return true;
+    };
+    let _ = STDOUT_ERROR.set(error);
+    false
 }
 
 /// Prints a note to stderr.

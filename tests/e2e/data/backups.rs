@@ -1,6 +1,7 @@
 //! Where backups go, their key, their schedule, and the restore of one namespace.
 
 use std::fs;
+use std::process::Stdio;
 
 use serde_json::json;
 
@@ -9,6 +10,7 @@ use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, program
 use crate::tests;
 
 tests! {
+    a_command_fails_if_its_output_is_lost_but_not_if_its_reader_has_left: [],
     a_claim_that_waits_for_its_restore_is_missing_from_a_backup_instead_of_empty: [],
     deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes: [WasmTargets],
     a_deleted_namespace_comes_back_with_its_secrets_keys_and_database: [],
@@ -371,5 +373,23 @@ fn a_claim_that_waits_for_its_restore_is_missing_from_a_backup_instead_of_empty(
         check_has(&restored, &format!("persistentvolumeclaim/{name} need"));
         let restore = format!("volume restore {name} --from a.backup");
         check_has(&run(&cluster, &restore).fails(), "has no files");
+    }
+}
+
+fn a_command_fails_if_its_output_is_lost_but_not_if_its_reader_has_left() {
+    let cluster = Cluster::up();
+    run(&cluster, "kv set default color green").ok();
+    for line in ["kv get default color", "kv list", "kubeconfig --print"] {
+        let exit_code = |stdout: Stdio| {
+            let mut command = program(cluster.directory());
+            command.env("KUBECONFIG", cluster.kubeconfig());
+            command.args(line.split(' ')).stdout(stdout);
+            command.output().unwrap().status.code()
+        };
+        let full_disk = fs::File::options().write(true).open("/dev/full").unwrap();
+        assert_eq!(exit_code(full_disk.into()), Some(1), "{line}");
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        assert_eq!(exit_code(writer.into()), Some(0), "{line}");
     }
 }
