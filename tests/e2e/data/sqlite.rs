@@ -14,6 +14,7 @@ mod bank;
 use bank::a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_partitions;
 
 tests! {
+    an_import_destroys_tables_only_after_confirmation: [],
     a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import: [Kubectl],
     a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_it: [WasmTargets, Python("sqlite3")],
     the_migrations_of_another_tool_are_neither_undone_nor_repeated: [],
@@ -108,7 +109,7 @@ fn a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_
     assert!(python.status().unwrap().success());
 
     sql(&["DROP TABLE items"]).ok();
-    sql(&["--import", "copy.db"]).ok();
+    sql(&["--import", "copy.db", "--yes"]).ok();
     let titles = post(
         &cluster,
         "services/todo:8080/proxy/",
@@ -177,7 +178,7 @@ fn a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import() 
     let sql = |option: &str, file: &str| cluster.coracle(&["sql", "pod/app", option, file]);
     sql("--export", "saved.db").ok();
     assert!(
-        sql("--import", "saved.db")
+        sql("--import=saved.db", "--yes")
             .fails()
             .contains("is being deleted")
     );
@@ -203,7 +204,7 @@ fn a_large_export_imports_unchanged_and_a_refused_file_changes_nothing() {
     cluster
         .coracle(&["sql", "pvc/source", "--export", "first.db"])
         .ok();
-    let import = |file: &str| cluster.coracle(&["sql", "pvc/orders", "--import", file]);
+    let import = |file: &str| cluster.coracle(&["sql", "pvc/orders", "--import", file, "--yes"]);
     import("first.db").ok();
 
     assert!(import("first.db").fails().contains("raise the size"));
@@ -334,4 +335,20 @@ fn a_pod_on_a_worker_has_its_own_database_on_a_full_member() {
 fn pod_on(node: &str) -> serde_json::Value {
     let container = json!({"name": "main", "image": IMAGE, "ports": [{"containerPort": 8080}]});
     json!({"spec": {"nodeName": node, "containers": [container]}})
+}
+
+fn an_import_destroys_tables_only_after_confirmation() {
+    let cluster = Cluster::up();
+    cluster.apply(READER);
+    let sql = |argument: &str| cluster.coracle(&["sql", "pvc/orders", argument]);
+    sql("CREATE TABLE t AS SELECT 'old' AS a").ok();
+    sql("--export=old.db").ok();
+    sql("UPDATE t SET a = 'new'").ok();
+
+    assert!(sql("--import=old.db").fails().contains("--yes"));
+    assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\nnew");
+
+    sql("DROP TABLE t").ok();
+    sql("--import=old.db").ok();
+    assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\nold");
 }

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use coracle_routes::table::{ExportDatabase, ImportDatabase, MigrateDatabase, RunSql};
 use coracle_routes::types::{DatabaseParameters, MigrationRequest, SqlRequest, SqlResults};
@@ -15,8 +15,9 @@ use serde_json::{Value, json};
 use super::object::Object;
 use crate::args::{ClusterSelector, NamespaceOption, Output};
 use crate::connection::{self, Connection, Upload};
+use crate::failure::advised;
 use crate::output::Destination;
-use crate::terminal::{print_documents, print_line, table};
+use crate::terminal::{confirm, print_documents, print_line, table};
 
 /// What SQLite appends to the name of a database for its WAL and its journal.
 const LOG_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
@@ -41,6 +42,9 @@ pub(crate) struct Sql {
     /// Replace the whole database with a SQLite file
     #[arg(long, group = "action", value_name = "FILE")]
     import: Option<PathBuf>,
+    /// Do not ask for confirmation before an import destroys existing tables
+    #[arg(short, long, conflicts_with_all = ["statements", "file", "migrations", "export"])]
+    yes: bool,
     /// The label that the workload opens. Defaults to `default`
     #[arg(short, long, value_name = "LABEL")]
     database: Option<String>,
@@ -67,7 +71,7 @@ pub(crate) async fn run(sql: Sql) -> Result<()> {
         return export(&connection, &target, file).await;
     }
     if let Some(file) = &sql.import {
-        let imported = import(&connection, &target, file).await;
+        let imported = import(&connection, &target, file, sql.yes).await;
         return imported.with_context(|| format!("cannot import {}", file.display()));
     }
     if let Some(directory) = &sql.migrations {
@@ -111,12 +115,35 @@ async fn export(connection: &Connection, target: &DatabaseParameters, file: &Pat
     Ok(())
 }
 
-async fn import(connection: &Connection, target: &DatabaseParameters, file: &Path) -> Result<()> {
+async fn import(
+    connection: &Connection,
+    target: &DatabaseParameters,
+    file: &Path,
+    yes: bool,
+) -> Result<()> {
     let upload = Upload::new(File::open(file)?)?;
     check_is_self_contained(file)?;
+    if !yes {
+        let confirmed = confirm_replacement(connection, target).await;
+        confirmed.map_err(|error| advised(error, "pass --yes to import without this check"))?;
+    }
     let bytes = upload.length;
     connection.upload(ImportDatabase, target, upload).await?;
     print_line(&format!("Imported {bytes} bytes from {}.", file.display()));
+    Ok(())
+}
+
+/// Asks before an import destroys tables. Unlike a restore, it keeps nothing of them.
+async fn confirm_replacement(connection: &Connection, target: &DatabaseParameters) -> Result<()> {
+    let request = SqlRequest {
+        sql: "SELECT 1 FROM sqlite_schema LIMIT 1".to_owned(),
+    };
+    let schema = connection.call(RunSql, target, &request).await?;
+    let is_empty = schema.results.iter().all(|result| result.rows.is_empty());
+    ensure!(
+        is_empty || confirm("The database has tables. Destroy them for good?"),
+        "that would destroy the database's tables, which --export can save first"
+    );
     Ok(())
 }
 
