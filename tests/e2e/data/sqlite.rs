@@ -14,6 +14,7 @@ mod bank;
 use bank::a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_partitions;
 
 tests! {
+    a_database_is_restored_only_from_a_directory_that_has_its_file: [],
     an_import_destroys_tables_only_after_confirmation: [],
     a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import: [Kubectl],
     a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_it: [WasmTargets, Python("sqlite3")],
@@ -351,4 +352,21 @@ fn an_import_destroys_tables_only_after_confirmation() {
     sql("DROP TABLE t").ok();
     sql("--import=old.db").ok();
     assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\nold");
+}
+
+fn a_database_is_restored_only_from_a_directory_that_has_its_file() {
+    let cluster = Cluster::up();
+    cluster.apply(READER);
+    let sql = |argument: &str| cluster.coracle(&["sql", "pvc/orders", argument]);
+    let restore = || cluster.coracle(&["volume", "restore", "orders", "--from", "files"]);
+    fs::create_dir(cluster.path("files")).unwrap();
+    sql("CREATE TABLE t AS SELECT 'tea' AS a").ok();
+
+    sql("--export=files/orders.db").ok();
+    assert!(restore().fails().contains("has no database.sqlite"));
+
+    sql("--export=files/database.sqlite").ok();
+    sql("DROP TABLE t").ok();
+    restore().ok();
+    assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\ntea");
 }
