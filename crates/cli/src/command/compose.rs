@@ -290,7 +290,7 @@ impl<'a> Stack<'a> {
             let are_gone = |pods: &[Value]| pods.iter().all(|pod| service_of(pod) != service);
             let stopped = tokio::select! {
                 stopped = self.until_pods(self.wait.unwrap_or(WAIT), are_gone) => stopped,
-                never = lost::keep_releasing(self) => match never {},
+                never = lost::keep_releasing(self) => match never? {},
             };
             stopped.with_context(|| format!("the pods of {service} are still stopping"))?;
         }

@@ -2,7 +2,6 @@
 //! the pod's successor would wait until the machine returns.
 
 use std::convert::Infallible;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use coracle_api::json::{condition, items, text};
@@ -15,8 +14,7 @@ use crate::command::object::collection;
 use crate::connection;
 use crate::terminal::note;
 
-/// How often a wait looks for further pods on lost nodes.
-const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
+const NODES: &str = "/api/v1/nodes";
 
 /// Fails if one of the `obsolete` workloads may still be using its files on a lost node.
 pub(super) async fn check_can_stop(stack: &Stack<'_>, obsolete: &[&Value]) -> Result<()> {
@@ -54,9 +52,18 @@ pub(super) async fn release(stack: &Stack<'_>) -> Result<()> {
 }
 
 /// Repeats [`release`], because a pod can be deleted or its node lost during a wait.
-pub(super) async fn keep_releasing(stack: &Stack<'_>) -> Infallible {
+pub(super) async fn keep_releasing(stack: &Stack<'_>) -> Result<Infallible> {
+    let mut pods = stack.connection.watch(&stack.list_of("Pod")?);
+    let mut nodes = stack.connection.watch(NODES);
     loop {
-        tokio::time::sleep(RELEASE_INTERVAL).await;
+        let changed = tokio::select! {
+            changed = pods.changed() => changed,
+            changed = nodes.changed() => changed,
+        };
+        // A watch keeps trying, and the wait itself reports a lost connection.
+        if changed.is_err() {
+            continue;
+        }
         if let Err(error) = release(stack).await {
             note(&format!("Pods on lost nodes stay: {error:#}"));
         }
@@ -65,11 +72,7 @@ pub(super) async fn keep_releasing(stack: &Stack<'_>) -> Infallible {
 
 /// Returns the project's unfinished pods on lost nodes, or none if the user may not list nodes.
 async fn pods(stack: &Stack<'_>) -> Result<Vec<Value>> {
-    let nodes = stack
-        .connection
-        .get("/api/v1/nodes")
-        .await
-        .unwrap_or_default();
+    let nodes = stack.connection.get(NODES).await.unwrap_or_default();
     let lost: Vec<&str> = items(&nodes, "items")
         .iter()
         .filter(|node| condition(node, "Ready")["status"] == "Unknown")
