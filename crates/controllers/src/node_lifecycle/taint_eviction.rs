@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::{Node, seconds};
-use coracle_api::workload::taint::{Taint, Toleration, tolerations_of};
+use coracle_api::workload::taint::{Taint, tolerations_of};
 use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::{Collect as _, LookupMap, Timestamp};
 use coracle_store::View;
@@ -66,7 +66,7 @@ impl Controller for TaintEvictionController {
             .filter(|taint| taint.effect == "NoExecute")
             .collect();
         let first_seen = first_seen(&taints, before.as_ref(), now);
-        match deadline(&tolerations_of(&entry.object), &taints, &first_seen, now) {
+        match deadline(&entry.object, &taints, &first_seen, now) {
             None if before.is_some() => {
                 vec![event(&entry.object, "Cancelling deletion of Pod")].into()
             }
@@ -136,18 +136,23 @@ fn first_seen(
 /// Returns the time at which to evict a pod. `None` means never, as for a toleration without
 /// `tolerationSeconds`.
 fn deadline(
-    tolerations: &[Toleration],
+    pod: &Object,
     no_execute: &[Taint],
     first_seen: &BTreeMap<String, Timestamp>,
     now: Timestamp,
 ) -> Option<Timestamp> {
+    let tolerations = &tolerations_of(pod);
+    let created = pod.metadata().creation_timestamp;
     let mut earliest: Option<Timestamp> = None;
     for taint in no_execute {
         let added = taint.time_added.unwrap_or(first_seen[&taint.key]);
+        // Otherwise a workload that names a lost node would have each new pod evicted at once, and
+        // would create pods without end.
+        let since = created.map_or(added, |created| created.max(added));
         let at = if taint.is_tolerated(tolerations) {
             taint
                 .toleration_seconds(tolerations)
-                .map(|least| added + seconds(least))
+                .map(|least| since + seconds(least))
         } else {
             Some(now)
         };

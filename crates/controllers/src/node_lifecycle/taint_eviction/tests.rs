@@ -68,3 +68,14 @@ fn a_taint_without_a_time_counts_from_when_it_was_first_seen() {
     h.advance(Duration::from_secs(1));
     assert!(h.world.names(&PODS).is_empty());
 }
+
+#[test]
+fn a_pod_that_is_newer_than_the_taint_gets_its_whole_toleration() {
+    let mut h = harness("[]");
+    h.advance(Duration::from_secs(1000));
+    h.apply(r#"pod/new node=a spec.tolerations=[{"operator":"Exists","tolerationSeconds":300}]"#);
+    h.advance(Duration::from_secs(299));
+    assert_eq!(h.world.names(&PODS), ["new"]);
+    h.advance(Duration::from_secs(1));
+    assert!(h.world.names(&PODS).is_empty());
+}
