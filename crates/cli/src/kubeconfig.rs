@@ -341,8 +341,8 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
     }
     // A new cluster does not have the namespace of the one whose name it takes over.
     if owner_of(&config, &context).is_some_and(|former| former != *owner)
-        && !entry_in(&config, &context)
-            .is_some_and(|former| former.ca_certificate == entry.ca_certificate)
+        && entry_in(&config, &context)
+            .is_none_or(|former| former.ca_certificate != entry.ca_certificate)
     {
         put(&mut config, &context, "contexts", "context", None)?;
     }

@@ -485,7 +485,7 @@ impl Directories {
             }
             DirectoryCall::Release { directory, files } => {
                 self.release(directory, stamped(*files, KeptReason::Deleted))
-                    .await?
+                    .await?;
             }
         }
         Ok(Found::default())

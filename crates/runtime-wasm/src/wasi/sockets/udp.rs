@@ -178,7 +178,7 @@ impl Mailbox {
             match dialing.await {
                 Ok(stream) => mailbox.relay(to, stream.compat(), outgoing).await,
                 Err(error) => {
-                    tracing::debug!(pod = %mailbox.net.uid(), %to, %error, "dropping a guest's datagrams")
+                    tracing::debug!(pod = %mailbox.net.uid(), %to, %error, "dropping a guest's datagrams");
                 }
             }
             mailbox.end(to, number);
