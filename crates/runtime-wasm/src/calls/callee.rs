@@ -6,10 +6,9 @@ use coracle_api::Uid;
 use futures_util::future::BoxFuture;
 use wasmtime::component::{Val, wasm_wave};
 
-use crate::calls::error::{CallError, CallErrorKind};
+use crate::calls::error::{CallError, CallErrorKind, InFunction};
 use crate::calls::exports::{Exports, Signature};
 use crate::calls::job::{Job, Output, ScopedJob};
-use crate::calls::library::InFunction;
 use crate::calls::options::CallOptions;
 use crate::calls::run::{self, Attempt, Refusal, Request};
 use crate::calls::usage::Metered;

@@ -7,8 +7,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use wasmtime::WasmBacktrace;
 
-use crate::calls::library::InFunction;
 use crate::calls::usage::CallUsage;
+
+/// Marks an error in a dynamic call as coming from the guest.
+#[derive(Debug, thiserror::Error)]
+#[error("in the function {0}")]
+pub(crate) struct InFunction(pub(crate) String);
 
 /// The category of a failed call. Coracle never retries a call that has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use wasmtime::{Trap, WasmBacktrace};
 
-use crate::calls::error::{CallError, CallErrorKind};
+use crate::calls::error::{CallError, CallErrorKind, InFunction};
 use crate::calls::instance::{LiveInstance, NewInstance, Start, Work};
 use crate::calls::pool::{CALLS_MAX, Capacity, Pool};
 use crate::calls::run::{self, Killed, TimeLimit, TimedOut};
@@ -101,11 +101,6 @@ impl fmt::Debug for Library {
             .finish_non_exhaustive()
     }
 }
-
-/// Marks an error in a dynamic call as coming from the guest.
-#[derive(Debug, thiserror::Error)]
-#[error("in the function {0}")]
-pub(crate) struct InFunction(pub(crate) String);
 
 impl Library {
     pub(crate) fn new(settings: CallSettings, startup: Startup) -> Self {
