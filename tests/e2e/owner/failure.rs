@@ -6,10 +6,10 @@ use std::time::Duration;
 pub(super) type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// How long a command may take, and the cluster to settle. It is far more than a busy machine needs.
-pub(super) const TIMEOUT: Duration = Duration::from_mins(3);
+pub(super) const TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a client may get too few rows. A former writer's pod can read outdated files until its
 /// node learns of the failover.
-const OUTDATED_READS_MAX: Duration = Duration::from_secs(30);
+const OUTDATED_READS_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {

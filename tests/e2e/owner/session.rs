@@ -23,7 +23,7 @@ pub(super) const OUTSIDE: usize = 3;
 /// How long a command may go on after a member was killed, before the owner presses Ctrl-C.
 const PATIENCE_AFTER_KILL: Duration = Duration::from_secs(2);
 /// The limits of the pause between polls. Within them, it grows with the time waited.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// What all sequences have in common.
@@ -196,7 +196,7 @@ impl<'a> Session<'a> {
             if last_change.elapsed() >= failure.kind.tolerance() || began.elapsed() >= TIMEOUT {
                 return Err(failure);
             }
-            std::thread::sleep((began.elapsed() / 2).clamp(PAUSE_MIN, PAUSE_MAX));
+            std::thread::sleep((began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX));
         }
     }
 
