@@ -182,13 +182,10 @@ async fn prepare(connection: &Connection, scope: Scope) -> Result<Vec<String>> {
 fn report_of(response: Response<Bytes>) -> Result<StopReport> {
     const UNKNOWN: &str = "the member does not report whether its pods have saved their data";
     match response.status() {
-        // The member runs an earlier version, as it does during an upgrade.
-        StatusCode::NOT_FOUND => {
-            note(&format!("warning: {UNKNOWN}"));
-            Ok(StopReport::default())
-        }
         // It must remain possible to stop such a member, so the command fails only afterward.
-        status @ (StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE) => Ok(StopReport {
+        status @ (StatusCode::NOT_FOUND
+        | StatusCode::FORBIDDEN
+        | StatusCode::SERVICE_UNAVAILABLE) => Ok(StopReport {
             problems: vec![format!("{UNKNOWN}: it responds with {status}")],
         }),
         _ => connection::decode::<PrepareShutdown>(response),
@@ -245,7 +242,11 @@ mod tests {
 
     #[test]
     fn a_stop_fails_if_the_member_refuses_to_say_whether_its_pods_have_saved() {
-        for status in [StatusCode::FORBIDDEN, StatusCode::SERVICE_UNAVAILABLE] {
+        for status in [
+            StatusCode::NOT_FOUND,
+            StatusCode::FORBIDDEN,
+            StatusCode::SERVICE_UNAVAILABLE,
+        ] {
             let response = Response::builder().status(status).body(Bytes::new());
             let report = report_of(response.unwrap()).unwrap();
             crate::failure::if_any(&report.problems).unwrap_err();
