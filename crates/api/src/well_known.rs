@@ -25,8 +25,18 @@ pub const WORKER_ROLE: &str = "node-role.kubernetes.io/worker";
 /// The label of a full member's Node. `kubectl get nodes` shows it as the role.
 pub const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
 
+// Conditions of Nodes.
+
+/// The reason of the condition `Ready` during an orderly stop. The node's next start overwrites it.
+pub const NODE_STOPPING: &str = "NodeStopping";
+/// The condition of a stopping node that says whether the pods that can move have done so.
+pub const PODS_MOVED: &str = "PodsMoved";
+
 // Workloads.
 
+/// The annotation of a pod that its ReplicaSet deletes once a replacement is available. Its value is
+/// the pod's UID, so that it has no effect in a template.
+pub const MOVING_ANNOTATION: &str = "coracle.dev/moving";
 /// The label that tells the pods of a Deployment's ReplicaSets apart.
 pub const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 /// The label of a plugin's objects. Its value is the plugin's name.

@@ -64,6 +64,11 @@ impl<'a> Node<'a> {
         self.ready().is_true()
     }
 
+    /// Whether the node has begun an orderly stop, and has neither timed out nor started again.
+    pub fn is_stopping(self) -> bool {
+        self.ready().reason() == crate::well_known::NODE_STOPPING
+    }
+
     /// The node's addresses of a type, such as `InternalIP`.
     pub fn addresses(self, r#type: &str) -> impl Iterator<Item = &'a str> {
         self.status()
