@@ -655,6 +655,10 @@ pub(crate) struct Settings {
     /// and CIDR ranges separated by commas, or `none`
     #[arg(long, value_name = "RANGES", value_delimiter = ',')]
     pub(crate) trusted_proxies: Option<Vec<String>>,
+    /// A free IPv4 address of the members' network, or `none`. One live member holds it, and serves
+    /// the API, the Ingress and published ports there
+    #[arg(long, value_name = "IP")]
+    pub(crate) address: Option<String>,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }

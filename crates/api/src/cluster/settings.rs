@@ -4,6 +4,7 @@
 //! kube-apiserver and kube-controller-manager use flags for these settings. In Coracle, every
 //! member uses the same values.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -100,6 +101,9 @@ pub struct ClusterSettings {
     /// Up to 100 addresses and CIDR ranges from which the Ingress accepts `X-Forwarded-For` and
     /// `X-Forwarded-Proto`. By default, there are none.
     pub trusted_proxies: Vec<String>,
+    /// A free IPv4 address of the members' network, which one live member holds. It is empty by
+    /// default.
+    pub address: String,
 }
 
 impl Default for ClusterSettings {
@@ -113,6 +117,7 @@ impl Default for ClusterSettings {
             store_quota_bytes: 0,
             volume_retention_seconds: 7 * 86_400,
             trusted_proxies: Vec::new(),
+            address: String::new(),
         }
     }
 }
@@ -134,6 +139,8 @@ pub enum SettingsError {
     TooManyProxies,
     #[error("the trusted proxy \"{0:.50}\" is not an address or CIDR range")]
     InvalidProxy(String),
+    #[error("\"{0:.50}\" is not an IPv4 address, such as 192.168.1.50")]
+    InvalidAddress(String),
 }
 
 /// The stored object that holds the settings.
@@ -153,9 +160,9 @@ impl ClusterSettings {
     /// Returns the JSON object that stores these settings.
     pub fn body(&self) -> Value {
         let mut spec = json!(self);
-        // As in Kubernetes' objects, an empty list is not stored.
+        // As in Kubernetes' objects, an empty list or string is not stored.
         if let Some(spec) = spec.as_object_mut() {
-            spec.retain(|_, value| !value.as_array().is_some_and(Vec::is_empty));
+            spec.retain(|_, value| *value != json!([]) && *value != "");
         }
         json!({"metadata": {"name": NAME}, "spec": spec})
     }
@@ -168,6 +175,11 @@ impl ClusterSettings {
     /// How long a node keeps the files of a deleted or replaced claim.
     pub fn volume_retention(&self) -> Duration {
         Duration::from_secs(self.volume_retention_seconds)
+    }
+
+    /// The address that one live member holds, if the cluster has one.
+    pub fn shared_address(&self) -> Option<Ipv4Addr> {
+        self.address.parse().ok()
     }
 
     /// The interval of a node's heartbeats.
@@ -196,6 +208,9 @@ impl ClusterSettings {
         }
         if self.volume_retention_seconds > 365 * 86_400 {
             return Err(SettingsError::VolumeRetention);
+        }
+        if !self.address.is_empty() && self.shared_address().is_none() {
+            return Err(SettingsError::InvalidAddress(self.address.clone()));
         }
         if self.trusted_proxies.len() > TRUSTED_PROXIES_MAX {
             return Err(SettingsError::TooManyProxies);

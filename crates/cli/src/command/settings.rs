@@ -35,6 +35,13 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
                 proxies
             }
         }),
+        address: args.address.map(|address| {
+            if address == "none" {
+                String::new()
+            } else {
+                address
+            }
+        }),
     };
     let settings = if change == SettingsChange::default() {
         connection.call(GetSettings, &(), &()).await?
@@ -55,6 +62,10 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
     match settings.trusted_proxies.as_slice() {
         [] => show("trusted-proxies", "none"),
         proxies => show("trusted-proxies", &proxies.join(",")),
+    }
+    match settings.address.as_str() {
+        "" => show("address", "none"),
+        address => show("address", address),
     }
     match settings.store_quota_bytes {
         0 => show("store-quota", "auto"),

@@ -95,6 +95,9 @@ pub struct SettingsChange {
     /// Up to 100 addresses and CIDR ranges. They replace the present ones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trusted_proxies: Option<Vec<String>>,
+    /// A free IPv4 address that the responding member can hold, or an empty string for none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
 }
 
 /// The options of a backup.
