@@ -29,8 +29,11 @@ pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
 pub use coracle_node_driver::images::{Image, ImageDirectory};
 #[cfg(feature = "registry")]
 pub use coracle_node_driver::registries::push_image;
-pub use coracle_node_driver::volumes::{check_archive, pack_directory, save_archive};
+pub use coracle_node_driver::volumes::{
+    Repacked, check_archive, pack_directory, repack, save_archive,
+};
 pub use coracle_runtime::image_volumes::{UNMOUNTED_VOLUME, mount_path, unmounted_volumes};
+pub use coracle_runtime::{canonical_image_name, repository_of};
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::compile_if_child;
 

@@ -38,6 +38,7 @@ use parking_lot::RwLock;
 use serde_json::Value;
 use tempfile::TempDir;
 
+pub use self::archive::{Repacked, repack};
 use self::kept::{Retention, Staged, stamped};
 pub use self::replicated::save_archive;
 use crate::claims::{self, VOLUMES};

@@ -3,6 +3,7 @@
 
 mod contents;
 mod entries;
+mod foreign;
 mod replicated;
 mod source;
 
@@ -21,8 +22,9 @@ use tar::{EntryType, Header};
 
 use self::contents::{Checksum, Contents};
 use self::entries::Reader;
+pub use self::foreign::{Repacked, repack};
 pub(crate) use self::replicated::{export, import};
-use self::source::{Facts, Source};
+use self::source::{Data, Facts, Source};
 
 /// The top-level names in an archive.
 pub(crate) const FILES: &str = "files";
@@ -93,40 +95,100 @@ fn pack_with(
     out: &mut dyn Write,
     checksum: Checksum,
 ) -> io::Result<Summary> {
-    let mut tar = tar::Builder::new(out);
-    let mut summary = Summary::default();
-    if let Err(error) = top.and_then(|top| add_files(top, &mut tar, checksum, &mut summary)) {
-        summary.is_damaged = error.kind() == io::ErrorKind::InvalidData;
+    let mut packer = Packer::new(out, checksum);
+    if let Err(error) = top.and_then(|top| add_files(top, &mut packer)) {
+        packer.summary.is_damaged = error.kind() == io::ErrorKind::InvalidData;
         let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
         let advice = if is_refused {
             "; only root reads the files of a container's other users"
         } else {
             ""
         };
-        summary.error = Some(format!("{error}{advice}"));
+        packer.summary.error = Some(format!("{error}{advice}"));
     }
-    let text = serde_json::to_vec(&summary)?;
-    let mut header = Header::new_gnu();
-    header.set_size(text.len() as u64);
-    header.set_mode(0o600);
-    header.set_uid(0);
-    header.set_gid(0);
-    tar.append_data(&mut header, SUMMARY, text.as_slice())?;
-    tar.finish().map(|()| summary)
+    packer.finish()
 }
 
-fn add_files(
-    top: &dyn Source,
-    tar: &mut tar::Builder<&mut dyn Write>,
-    mut sum: Checksum,
-    summary: &mut Summary,
-) -> io::Result<()> {
-    let mut bytes = 0_u64;
+/// An archive that is being written.
+struct Packer<'a> {
+    tar: tar::Builder<&'a mut dyn Write>,
+    checksum: Checksum,
+    summary: Summary,
+    bytes: u64,
+}
+
+impl<'a> Packer<'a> {
+    fn new(out: &'a mut dyn Write, checksum: Checksum) -> Self {
+        Self {
+            tar: tar::Builder::new(out),
+            checksum,
+            summary: Summary::default(),
+            bytes: 0,
+        }
+    }
+
+    fn add_owner(&mut self, user: u32) {
+        if self.summary.owners.len() < 2 {
+            self.summary.owners.insert(user);
+        }
+    }
+
+    /// Adds a link with its `target`, a `file` of the size in `header`, or a directory.
+    fn add(
+        &mut self,
+        path: &Path,
+        mut header: Header,
+        target: Option<PathBuf>,
+        file: Option<Box<dyn Data + '_>>,
+    ) -> io::Result<()> {
+        let length = header.entry_size()?;
+        self.checksum.add(&[header.entry_type().as_byte()]);
+        self.checksum.add(&length.to_be_bytes());
+        for path in [Some(path), target.as_deref()].into_iter().flatten() {
+            self.checksum.add(&path_bytes(path));
+        }
+        let contents = file
+            .map(|file| Contents::new(file, length, &mut header, &mut self.checksum))
+            .transpose()?;
+        // The headers of an entry take less than this, apart from the ranges of a sparse file.
+        self.bytes = self
+            .bytes
+            .saturating_add(header.entry_size()?)
+            .saturating_add(16 << 10);
+        if self.bytes > BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "the volume has more than {BYTES_MAX} bytes"
+            )));
+        }
+        let name = Path::new(FILES).join(path);
+        match (target, contents) {
+            (Some(target), _) => self.tar.append_link(&mut header, name, target),
+            (_, Some(contents)) => self.tar.append_data(&mut header, name, contents),
+            _ => self.tar.append_data(&mut header, name, io::empty()),
+        }
+    }
+
+    fn finish(mut self) -> io::Result<Summary> {
+        if self.summary.error.is_none() {
+            self.summary.checksum = self.checksum.finish();
+        }
+        let text = serde_json::to_vec(&self.summary)?;
+        let mut header = Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        self.tar
+            .append_data(&mut header, SUMMARY, text.as_slice())?;
+        self.tar.finish()?;
+        Ok(self.summary)
+    }
+}
+
+fn add_files(top: &dyn Source, packer: &mut Packer<'_>) -> io::Result<()> {
     let mut first_names = BTreeMap::<_, PathBuf>::new();
     let before = walk(top, |path, found| {
-        let name = Path::new(FILES).join(path);
         let mut header = Header::new_gnu();
-        header.set_size(0);
         header.set_mode(found.mode);
         header.set_uid(found.user.into());
         header.set_gid(found.group.into());
@@ -151,40 +213,19 @@ fn add_files(
         let file = (kind == EntryType::Regular)
             .then(|| top.data(path))
             .transpose()?;
-        let length = if file.is_some() { found.length } else { 0 };
-        if found.user != top.own_user() && summary.owners.len() < 2 {
-            summary.owners.insert(found.user);
+        if found.user != top.own_user() {
+            packer.add_owner(found.user);
         }
         header.set_entry_type(kind);
-        sum.add(&[kind.as_byte()]);
-        sum.add(&length.to_be_bytes());
-        for path in [Some(path), target.as_deref()].into_iter().flatten() {
-            sum.add(&path_bytes(path));
-        }
-        let contents = file
-            .map(|file| Contents::new(file, length, &mut header, &mut sum))
-            .transpose()?;
-        // The headers of an entry take less than this, apart from the ranges of a sparse file.
-        bytes = bytes
-            .saturating_add(header.entry_size()?)
-            .saturating_add(16 << 10);
-        if bytes > BYTES_MAX {
-            return Err(io::Error::other(format!(
-                "the volume has more than {BYTES_MAX} bytes"
-            )));
-        }
+        header.set_size(if file.is_some() { found.length } else { 0 });
+        packer.add(path, header, target, file)?;
         if let Some(Entry::Vacant(first)) = first {
-            first.insert(name.clone());
+            first.insert(Path::new(FILES).join(path));
         }
-        match (target, contents) {
-            (Some(target), _) => tar.append_link(&mut header, name, target),
-            (_, Some(contents)) => tar.append_data(&mut header, name, contents),
-            _ => tar.append_data(&mut header, name, io::empty()),
-        }
+        Ok(())
     })?;
-    summary.checksum = sum.finish();
     // Walk the tree a second time to detect changes that a pod made during the copy.
-    summary.has_changed = walk(top, |_, _| Ok(()))? != before;
+    packer.summary.has_changed = walk(top, |_, _| Ok(()))? != before;
     Ok(())
 }
 
@@ -212,12 +253,7 @@ fn walk(
             {
                 let inner = path.join(name?);
                 count += 1;
-                if count > ENTRIES_MAX || inner.as_os_str().len() > PATH_BYTES_MAX {
-                    let bounds = format!(
-                        "a volume may have at most {ENTRIES_MAX} entries, with paths of {PATH_BYTES_MAX} bytes"
-                    );
-                    return Err(io::Error::other(bounds));
-                }
+                check_bounds(count, &inner)?;
                 waiting.push(inner);
             }
             // Sort in reverse, because the entries are popped from the end.
@@ -238,6 +274,16 @@ fn walk(
         }
     }
     Ok(stamps.finish().as_ref().to_vec())
+}
+
+/// Fails if a volume cannot have this many entries, or one with this path.
+fn check_bounds(count: usize, path: &Path) -> io::Result<()> {
+    if count > ENTRIES_MAX || path.as_os_str().len() > PATH_BYTES_MAX {
+        return Err(io::Error::other(format!(
+            "a volume may have at most {ENTRIES_MAX} entries, with paths of {PATH_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
 }
 
 /// Encodes a path for a digest. It works on components, because an archive does not preserve `.` or
