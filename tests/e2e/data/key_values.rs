@@ -355,6 +355,7 @@ fn a_user_lists_reads_writes_and_clears_keys_as_roles_allow() {
             .contains("Forbidden")
     );
     kv("delete call b").ok();
-    assert_eq!(kv("clear call").ok(), "Keys deleted: 1\n");
+    assert!(kv("clear call").fails().contains("pass --yes"));
+    assert_eq!(kv("clear call --yes").ok(), "Keys deleted: 1\n");
     assert_eq!(kv("list").ok(), "");
 }

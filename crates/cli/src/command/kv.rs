@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
 use coracle_routes::table::{ClearBucket, DeleteValue, GetValue, ListBuckets, ListKeys, SetValue};
 use coracle_routes::types::{BucketParameters, KeyParameters, NamespaceParameters};
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::args::{ClusterSelector, NamespaceOption, Output};
 use crate::connection::{self, Connection};
-use crate::terminal::{note, print_documents, print_line, table, write};
+use crate::terminal::{confirm, note, print_documents, print_line, table, write};
 
 /// The maximum number of bytes read from a file. The server's limit is much lower, and its error
 /// message states it.
@@ -59,6 +59,9 @@ enum Command {
     Clear {
         /// NAME or SCOPE:NAME, as shown by `coracle kv list`
         bucket: String,
+        /// Do not ask for confirmation
+        #[arg(short = 'y', long, help_heading = None)]
+        yes: bool,
         #[command(flatten)]
         owner: Owner,
     },
@@ -119,8 +122,13 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
                 .call(DeleteValue, &key.parameters(&connection), &())
                 .await?;
         }
-        Command::Clear { bucket, owner } => {
+        Command::Clear { bucket, yes, owner } => {
             let connection = owner.connect().await?;
+            let namespace = owner.namespace.on(&connection);
+            let keys = format!("all keys of {bucket} in namespace {namespace}");
+            if !yes && !confirm(&format!("Destroy {keys} for good?")) {
+                bail!("nothing was done; pass --yes to destroy {keys} without confirmation");
+            }
             let cleared = connection
                 .call(ClearBucket, &owner.bucket(&connection, &bucket), &())
                 .await?;
