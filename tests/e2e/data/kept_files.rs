@@ -248,8 +248,8 @@ fn a_restore_to_another_node_leaves_kept_files_that_a_removal_names() {
     assert_eq!(note.unwrap(), "monday");
 
     let on_b = until_kept(&a, "replaced", 1).remove(0);
-    let removal = run(&a, "members remove b");
-    assert!(removal.stderr.contains(&on_b), "{removal:?}");
+    let removal = run(&a, "members remove b").fails();
+    assert!(removal.contains(&on_b), "{removal}");
 }
 
 fn kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off() {

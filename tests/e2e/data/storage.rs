@@ -238,7 +238,9 @@ fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
         "{recovered:?}"
     );
 
-    let removed = first.coracle(&["members", "remove", "third"]);
+    let refusal = first.coracle(&["members", "remove", "third"]).fails();
+    assert!(refusal.contains("pass --yes"), "{refusal}");
+    let removed = first.coracle(&["members", "remove", "third", "--yes"]);
     for warning in [
         "their pods cannot start:\n  default/data\n",
         "Power it off first:\n  default/db\n",

@@ -325,7 +325,7 @@ fn a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files()
 
     c.kill();
     eventually("the lost member is removed", || {
-        let ran = a.coracle(&["members", "remove", "c"]);
+        let ran = a.coracle(&["members", "remove", "c", "--yes"]);
         if ran.code == Some(0) {
             Ok(())
         } else {

@@ -161,7 +161,7 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     // One machine is lost, with the only copy of a claim.
     c.kill();
     advised(&a, "coracle volume restore");
-    let removal = advised(&a, "coracle members remove");
+    let removal = advised(&a, "coracle members remove") + " --yes";
     eventually("the others have a leader", || {
         Some(run(&a, &removal))
             .filter(|ran| ran.code == Some(0))
@@ -257,7 +257,7 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     shed.start(&[]);
     a.delete("pod/photos-0");
     photos.until_served(&a, &[]);
-    laptop.coracle(&["members", "remove", "shed"]).ok();
+    laptop.coracle(&["members", "remove", "shed", "--yes"]).ok();
     eventually("the worker is refused", || {
         Some(shed.output())
             .filter(|output| output.contains("separate cluster"))
@@ -270,7 +270,8 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     // Following the messages, the user resolves the split and brings the laptop back with its
     // files.
     laptop.signal("INT");
-    run(&a, &printed(&status, "coracle members remove")).ok();
+    let removal = printed(&status, "coracle members remove") + " --yes";
+    run(&a, &removal).ok();
     let hint = a.coracle(&["why", "pvc/diary"]).ok();
     assert!(
         hint.contains("rename its data directory") && hint.contains("join again as laptop"),

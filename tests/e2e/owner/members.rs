@@ -203,7 +203,13 @@ impl Session<'_> {
         Ok(outcome)
     }
 
-    /// Removes a member without `--yes`, so the command has to refuse if a claim would be lost.
+    /// Runs a removal, and returns whether it asks only about files that joining again brings back.
+    fn asks_about_local_files(&mut self, host: usize, line: &str) -> Result<bool> {
+        let output = self.run(host, line)?.output;
+        Ok(output.contains("pass --yes") && !output.contains("these replicated claims"))
+    }
+
+    /// Removes a member. The owner never confirms the loss of a replicated claim.
     pub(super) fn remove(&mut self, step: Step, machine: usize) -> Result<Outcome> {
         // Kept files leave the cluster with their node.
         if self
@@ -221,12 +227,16 @@ impl Session<'_> {
         let host = choose(&others, step.variant).expect("it is not the last member");
         let line = format!("coracle members remove {name}");
         self.machines[machine].is_leaving = true;
-        let outcome = self.attempt(step, host, &line)?;
+        let confirmed = format!("{line} --yes");
+        let mut outcome = self.attempt(step, host, &line)?;
+        if outcome == Outcome::Refused && self.asks_about_local_files(host, &line)? {
+            outcome = self.attempt(step, host, &confirmed)?;
+        }
         if outcome == Outcome::Interrupted {
             // The removal may be half done, so the owner finishes it.
             self.start_stopped();
             self.until(|session| session.is_listed(host, name))?;
-            self.run(host, &line)?;
+            if self.asks_about_local_files(host, &line)? { self.run(host, &confirmed)?; }
         }
         if outcome == Outcome::Succeeded || !self.until(|session| session.is_listed(host, name))? {
             self.terminate(machine)?;

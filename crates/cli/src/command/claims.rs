@@ -44,30 +44,30 @@ pub(super) async fn items(connection: &Connection, path: &str, what: &str) -> Ve
 }
 
 /// Returns `NAMESPACE/NAME` for each claim with a local volume on a node.
-pub(super) async fn local(connection: &Connection, node: &str) -> Vec<String> {
+pub(super) async fn local(connection: &Connection, node: &str) -> Result<Vec<String>> {
     of_volumes(connection, |volume| volume.local_node() == Some(node)).await
 }
 
 /// Returns `NAMESPACE/NAME` for each claim whose files the cluster stores.
 pub(super) async fn all(connection: &Connection) -> Vec<String> {
-    of_volumes(connection, |volume| {
+    let claims = of_volumes(connection, |volume| {
         volume.local_node().is_some() || volume.replicated_handle().is_some()
-    })
-    .await
+    });
+    or_note("claims", claims).await
 }
 
 async fn of_volumes(
     connection: &Connection,
     is_wanted: impl Fn(PersistentVolume<'_>) -> bool,
-) -> Vec<String> {
-    let volumes = items(connection, "/api/v1/persistentvolumes", "claims").await;
-    let claims = volumes
+) -> Result<Vec<String>> {
+    let volumes = connection.get("/api/v1/persistentvolumes").await?;
+    let claims = coracle_api::json::items(&volumes, "items")
         .iter()
         .filter(|volume| is_wanted(PersistentVolume(volume)))
         .map(|volume| &volume["spec"]["claimRef"]);
     let mut claims: Vec<String> = claims.filter_map(name).collect();
     claims.sort();
-    claims
+    Ok(claims)
 }
 
 /// Returns `NAMESPACE/NAME` for an object reference or an object's metadata.

@@ -257,7 +257,7 @@ async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
     };
     // Without quorum, a list request would just hang.
     if has_majority(&members) {
-        let claims = claims::local(connection, &member.name).await;
+        let claims = claims::or_note("claims", claims::local(connection, &member.name)).await;
         if !claims.is_empty() && is_in_memory(connection).await {
             claims::warn(
                 "The member is in memory, so stopping it destroys the files of these claims:",
@@ -268,21 +268,36 @@ async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Lists the claims and pods that a removal puts at risk. Returns whether there are any.
-async fn warn_of_removal(connection: &Connection, member: &Member) -> bool {
+/// Looks up what a removal puts at risk. Only a user who has accepted any loss goes on without it.
+async fn at_risk<T: Default>(what: &str, yes: bool, lookup: impl Future<Output = Result<T>>) -> Result<T> {
+    if yes {
+        return Ok(claims::or_note(what, lookup).await);
+    }
+    lookup.await.with_context(|| format!("nothing was done, because the affected {what} cannot be listed"))
+}
+
+/// Lists the local claims and the kept files that leave with a member. Returns whether there are any.
+async fn warn_of_files(connection: &Connection, member: &Member, yes: bool) -> Result<bool> {
     let node = &member.name;
+    let has_kept_files = claims::warn(
+        "These kept files leave the cluster with the member. Restore those that you need first:",
+        &at_risk("kept files", yes, kept::needing_node(connection, node)).await?,
+    );
     let heading = format!(
         "The only copy of these claims is on {node}. After the removal their pods cannot start:"
     );
-    let has_claims = claims::warn(&heading, &claims::local(connection, node).await);
-    if member.is_running() {
-        if has_claims {
-            note(
-                "To keep them available, move each one first: coracle volume move CLAIM -n NAMESPACE --to NODE",
-            );
-        }
-        return has_claims;
+    let local = at_risk("claims", yes, claims::local(connection, node)).await?;
+    let has_claims = claims::warn(&heading, &local);
+    if has_claims && member.is_running() {
+        note(
+            "To keep them available, move each one first: coracle volume move CLAIM -n NAMESPACE --to NODE",
+        );
     }
+    Ok(has_kept_files || has_claims)
+}
+
+/// Lists the pods of a node that does not respond. Returns whether there are any.
+async fn warn_of_pods(connection: &Connection, node: &str) -> bool {
     // An unreachable member may only be partitioned, and may still be running its pods.
     let running = format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed");
     let path = format!(
@@ -297,7 +312,7 @@ async fn warn_of_removal(connection: &Connection, member: &Member) -> bool {
     let heading = format!(
         "{node} is not responding. If it is only partitioned, these pods keep running there alongside their replacements. Power it off first:"
     );
-    claims::warn(&heading, &pods) || has_claims
+    claims::warn(&heading, &pods)
 }
 
 async fn remove(id: u64, selector: &ClusterSelector, yes: bool) -> Result<()> {
@@ -305,18 +320,12 @@ async fn remove(id: u64, selector: &ClusterSelector, yes: bool) -> Result<()> {
     let members = read(&connection).await?;
     if let Some(member) = members.iter().find(|member| member.id == id) {
         let removal = Removal::of(&connection, member);
-        let copies = claims::or_note("replicated claims", removal).await;
+        let copies = at_risk("replicated claims", yes, removal).await?;
         let loses_copies = copies.warn(&member.name);
-        let files =
-            claims::or_note("kept files", kept::needing_node(&connection, &member.name)).await;
-        let has_kept_files = claims::warn(
-            "These kept files leave the cluster with the member. Restore those that you need first:",
-            &files,
-        );
-        let has_warnings = warn_of_removal(&connection, member).await || has_kept_files;
-        // Removal deletes no files, so a script may continue after most warnings. But a removed
-        // member's copy never counts toward a majority again.
-        let must_ask = loses_copies || (has_warnings && std::io::stdin().is_terminal());
+        let loses_files = warn_of_files(&connection, member, yes).await?;
+        let has_pods = !member.is_running() && warn_of_pods(&connection, &member.name).await;
+        // A script may continue after a warning that is not about data.
+        let must_ask = loses_copies || loses_files || (has_pods && std::io::stdin().is_terminal());
         if must_ask && !yes && !terminal::confirm(&format!("Remove member {id} permanently?")) {
             bail!("nothing was done; pass --yes to remove the member without confirmation");
         }
