@@ -15,10 +15,12 @@ use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind, Remedy, durable};
 
 mod keys;
+mod mounts;
 mod record;
 mod whole;
 
 pub use keys::{KeyFileMonitor, shared_key_file};
+pub use mounts::check_is_mounted;
 pub use record::DirectoryRecord;
 #[cfg(test)]
 pub(crate) use whole::create_atomically_on;

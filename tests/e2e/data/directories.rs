@@ -12,6 +12,7 @@ tests! {
     a_copy_starts_after_its_original_got_a_new_key_or_was_deleted: [],
     a_running_member_warns_of_a_wrong_key_file_and_restores_a_deleted_one: [],
     no_cluster_is_founded_where_the_data_is_missing_until_the_owner_says_so: [],
+    no_cluster_is_founded_before_the_disk_with_the_data_and_the_keys_is_mounted: [Root],
     a_member_stops_and_leaves_a_directory_alone_that_took_the_place_of_its_own: [],
 }
 
@@ -99,4 +100,24 @@ fn a_member_stops_and_leaves_a_directory_alone_that_took_the_place_of_its_own() 
     assert!(!cluster.wait_for_exit().success());
     assert!(cluster.output().contains("is no longer the data directory"));
     shell(&cluster, "diff -r real data");
+}
+
+fn no_cluster_is_founded_before_the_disk_with_the_data_and_the_keys_is_mounted() {
+    let mut cluster = Cluster::not_started();
+    let home = cluster.directory().to_owned();
+    cluster.write("fstab", &format!("LABEL=home {}/ ext4 nofail\n", home.display()));
+    let listen = format!("{}:0", cluster.ip());
+    let after = |step: &str| {
+        let script = format!(r#"mount --bind ~/fstab /etc/fstab; {step}; exec "$0" "$@""#);
+        let mut command = Command::new("unshare");
+        command.env("HOME", &home).args(["--mount", "sh", "-ec", &script]);
+        command.arg(program(&home).get_program());
+        command
+    };
+    cluster.begin(after("true"), &["up", "--listen", &listen]);
+    assert!(!cluster.wait_for_exit().success());
+    assert!(cluster.output().contains("mount its disk"));
+
+    cluster.begin(after("mount --bind ~ ~"), &["up", "--listen", &listen]);
+    cluster.until_up();
 }

@@ -199,6 +199,7 @@ fn store(selector: &ClusterSelector) -> Result<coracle::cli::ImageDirectory> {
     let named = selector.data_dir.clone();
     let directory = named.map_or_else(connection::default_data_dir, Ok)?;
     // An import into the mount point of a missing disk would never reach the cluster.
+    coracle_disk::check_is_mounted(&directory)?;
     if let Some(keys) = connection::key_dir() {
         coracle_disk::DirectoryRecord::new(&directory, &keys).check()?;
     }

@@ -92,7 +92,7 @@ impl DirectoryRecord {
 }
 
 /// Resolves the links in the part of a path that exists.
-fn without_links(path: &Path) -> Option<PathBuf> {
+pub(super) fn without_links(path: &Path) -> Option<PathBuf> {
     path.ancestors().find_map(|above| {
         let rest = path.strip_prefix(above).ok()?;
         Some(above.canonicalize().ok()?.join(rest))
