@@ -46,7 +46,7 @@ pub use self::volume_copies::{CopyCall, CopyOutcome, HistoryPoint, PlacedVolume,
 pub use self::volume_directories::{DirectoryCall, Found, VolumeDirectories};
 pub use self::volume_moves::{ImportCall, ImportSource, MoveCall, VolumeMoves};
 pub use self::volume_retention::{
-    RetentionCall, StoredFiles, VolumeRetention, is_needed_by_restore, kept_files_of,
+    RetentionCall, StoredFiles, VolumeRetention, is_needed_by_restore, is_orphaned, kept_files_of,
 };
 
 use crate::{MemberRecord, Wants};

@@ -87,7 +87,7 @@ pub(crate) fn claim_file(directory: &Path) -> PathBuf {
     directory.with_added_extension("claim")
 }
 
-fn claim_of(directory: &Path) -> Option<String> {
+pub(crate) fn claim_of(directory: &Path) -> Option<String> {
     fs::read_to_string(claim_file(directory))
         .ok()
         .or_else(|| Some(Kept::at(directory)?.files.title()))

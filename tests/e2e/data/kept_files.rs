@@ -18,6 +18,8 @@ tests! {
     the_backup_of_a_database_that_is_being_deleted_restores_its_rows: [],
     a_workers_deleted_claim_comes_back_and_that_can_be_undone: [Members(2)],
     a_restore_to_another_node_leaves_kept_files_that_a_removal_names: [Members(2)],
+    a_directory_whose_node_has_missed_two_moves_is_listed_and_restored: [Members(3)],
+    a_directory_without_a_volume_stays_until_it_is_restored_or_purged: [],
     kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off: [],
     directories_and_archives_are_restored_with_their_owners_and_modes: [Root],
 }
@@ -327,4 +329,51 @@ fn directories_and_archives_are_restored_with_their_owners_and_modes() {
             .fails()
             .contains("no complete archive")
     );
+}
+
+fn a_directory_whose_node_has_missed_two_moves_is_listed_and_restored() {
+    let a = one();
+    let mut b = worker(&a, "b");
+    let _c = worker(&a, "c");
+    fs::write(local_claim(&a, "data", "b").join("note"), "monday").unwrap();
+    assert!(b.signal("TERM").success());
+    a.until_ready("node/c");
+    fs::create_dir(a.path("files")).unwrap();
+    a.write("files/note", "tuesday");
+    run(&a, "volume restore data --from files --to a").ok();
+    run(&a, "volume move data --to c").ok();
+
+    b.start(&[]);
+    a.until_ready("node/b");
+    let id = until_kept(&a, "orphaned", 1).remove(0);
+    run(&a, &format!("volume restore data --kept {id}")).ok();
+    let note = fs::read_to_string(directory(&a, "data").join("note"));
+    assert_eq!(note.unwrap(), "monday");
+    until_kept(&a, "orphaned", 0);
+}
+
+fn a_directory_without_a_volume_stays_until_it_is_restored_or_purged() {
+    let a = one();
+    run(&a, "settings --volume-retention 0s").ok();
+    let [_, junk] = ["data", "junk"].map(|name| {
+        let note = local_claim(&a, name, "a").join("note");
+        fs::write(&note, name).unwrap();
+        let claim = format!("pvc/{name}");
+        let volume = format!("pv/{}", a.field(&claim, "/spec/volumeName"));
+        a.patch(&volume, json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}));
+        a.delete(&claim);
+        a.delete(&volume);
+        note
+    });
+    until_kept(&a, "never", 2);
+    let id = until_kept(&a, "default/data", 1).remove(0);
+    let restore = || run(&a, &format!("volume restore data --kept {id}"));
+    assert!(restore().fails().contains("create the claim first"));
+    let note = local_claim(&a, "data", "a").join("note");
+    restore().ok();
+
+    assert!(junk.exists());
+    run(&a, "volume purge --all --yes").ok();
+    assert!(!junk.exists());
+    assert_eq!(fs::read_to_string(note).unwrap(), "data");
 }

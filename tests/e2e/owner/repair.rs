@@ -4,8 +4,6 @@
 //! would ever meet a stopped member or a deleted claim. It uses no backup, because an owner may not
 //! have one.
 
-use std::path::PathBuf;
-
 use super::application::Rows;
 use super::failure::{Kind, Result};
 use super::observation::Claim;
@@ -19,10 +17,8 @@ const ROUNDS_MAX: u32 = 3;
 struct Source {
     /// The claim that had them.
     claim: String,
-    /// `--kept ID` or `--from DIRECTORY`.
+    /// `--kept ID`.
     option: String,
-    /// That directory. Its node may turn it into kept files at any time.
-    directory: Option<PathBuf>,
 }
 
 impl Session<'_> {
@@ -59,15 +55,13 @@ impl Session<'_> {
             missing = &missing - &self.deploy(storage)?;
         }
 
-        let mut directories = self.volume_directories(storage);
         let mut rounds_left = ROUNDS_MAX;
         while !missing.is_empty() {
             let detail = format!("nothing has the rows {missing:?} of {storage}");
             let failure = || Kind::NoWayBack.because(&detail);
             rounds_left = rounds_left.checked_sub(1).ok_or_else(failure)?;
             let sources = self.until(|session| {
-                let mut sources = session.kept(storage)?;
-                sources.append(&mut directories);
+                let sources = session.kept(storage)?;
                 if sources.is_empty() {
                     Err(failure())
                 } else {
@@ -124,12 +118,7 @@ impl Session<'_> {
             application.restore_line(&source.claim),
             source.option
         );
-        self.until(|session| {
-            if source.directory.as_ref().is_none_or(|it| it.exists()) {
-                session.require(session.running()[0], &line)?;
-            }
-            Ok(())
-        })?;
+        self.insist(self.running()[0], &line)?;
         self.searched.insert(source.option);
         self.settled_rows(storage)
     }
@@ -145,35 +134,11 @@ impl Session<'_> {
             Some(Source {
                 claim: claim.to_owned(),
                 option: format!("--kept {id}"),
-                directory: None,
             })
         });
         Ok(sources
             .filter(|it| !self.searched.contains(&it.option))
             .collect())
-    }
-
-    /// Lists the directories of local volumes. No command shows one whose claim was deleted, or
-    /// moved twice, while its machine was away.
-    fn volume_directories(&self, storage: Storage) -> Vec<Source> {
-        if storage != Storage::Local {
-            return Vec::new();
-        }
-        let mut sources = Vec::new();
-        for machine in &self.machines {
-            // Kept files and labels have a suffix.
-            for name in machine.volumes().iter().filter(|name| !name.contains('.')) {
-                let directory = format!("../{}/{}/volumes/{name}", machine.name, machine.data_dir);
-                if machine.home.join(&directory).join("rows").exists() {
-                    sources.push(Source {
-                        claim: self.applications[storage as usize].claim(),
-                        option: format!("--from {directory}"),
-                        directory: Some(machine.home.join(directory)),
-                    });
-                }
-            }
-        }
-        sources
     }
 
     /// Stores the rows that were found in other files in the present claim.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_api::cluster::settings::{ClusterSettings, SETTINGS};
 use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
-use coracle_api::storage::attribute;
+use coracle_api::storage::{MOVED_FROM, attribute};
 use coracle_api::storage::kept::{KeptFiles, KeptSpec};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
@@ -58,6 +58,23 @@ pub fn is_needed_by_restore(view: &View) -> impl Fn(&KeptFiles) -> bool + use<> 
         }
     }
     move |files| sources.contains(&files.id) || targets.contains(&files.volume)
+}
+
+/// Returns whether no volume has, receives or is about to release a directory on a node. That
+/// happens if the node was away during a deletion or two moves. The view must be current.
+pub fn is_orphaned(view: &View, node: &str, directory: &KeptFiles) -> bool {
+    let key = ObjectKey::new(PERSISTENT_VOLUMES, "", &directory.volume);
+    let Some(value) = view.typed::<Value>(&key) else {
+        return true;
+    };
+    let volume = PersistentVolume(&value);
+    let former = value["metadata"]["annotations"][MOVED_FROM].as_str();
+    let users = [volume.local_node(), volume.converting_from(), former];
+    // A restore may give the directory back to its own volume.
+    let receives_others = volume
+        .pending_move()
+        .is_some_and(|request| request.to == node && request.id != directory.id);
+    !users.contains(&Some(node)) && !receives_others
 }
 
 /// Kept files on this node's disk.

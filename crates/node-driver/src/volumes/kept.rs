@@ -2,6 +2,8 @@
 //!
 //! [`VolumeRetention`] decides when they go, and [`coracle_volume_driver::kept`] has their layout.
 
+mod orphans;
+
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufReader, Read};
@@ -129,6 +131,7 @@ impl Volumes {
             let complete = found.into_iter().filter(|kept| kept.is_complete);
             Ok(KeptList {
                 kept: complete.map(|kept| kept.files).collect(),
+ orphaned: self.orphans_on(node, &directories).await?,
             })
         })
     }
@@ -146,6 +149,9 @@ impl Volumes {
             let directories = self.directories(node)?;
             let mut found = self.kept_on(node, &directories).await?;
             found.retain(|kept| kept.files.id == *id);
+            if found.is_empty() {
+                found.extend(self.keep_orphan(node, &directories, id).await?);
+            }
             let first = found
                 .first()
                 .ok_or_else(|| VolumeError::NotKept(id.clone()))?;
@@ -217,12 +223,7 @@ impl Volumes {
     }
 
     async fn kept_on(&self, node: &str, directories: &Directories) -> io::Result<Vec<Kept>> {
-        let temporary = directories.temporary.get().map(TempDir::path);
-        let local = directories
-            .directory
-            .as_deref()
-            .or(temporary)
-            .map(|root| root.join(VOLUMES));
+        let local = directories.local_parent();
         let mut found = Vec::new();
         for parent in local.into_iter().chain(self.replicated.directory_of(node)) {
             // A node that has never had a volume needs no thread for this.
@@ -236,10 +237,13 @@ impl Volumes {
 
     /// Looks for kept files on this member's node. It may have two copies of a volume, if it was
     /// replacing a damaged one.
-    async fn find_kept(&self, directories: &Directories, id: &str) -> io::Result<Option<Kept>> {
+    async fn find_kept(&self, directories: &Directories, id: &str) -> Result<Option<Kept>, VolumeError> {
         let found = self.kept_on(&self.link.node, directories).await?;
         let named = found.into_iter().filter(|kept| kept.files.id == id);
-        Ok(named.max_by_key(|kept| kept.files.copy.as_ref().and_then(|copy| copy.position)))
+        match named.max_by_key(|kept| kept.files.copy.as_ref().and_then(|copy| copy.position)) {
+            None => self.keep_orphan(&self.link.node, directories, id).await,
+            best => Ok(best),
+        }
     }
 
     /// Returns whether the ID names a kept directory, which the volume's next install then takes.
@@ -248,7 +252,7 @@ impl Volumes {
         directories: &Directories,
         volume: &str,
         id: &str,
-    ) -> io::Result<bool> {
+    ) -> Result<bool, VolumeError> {
         let Some(mut kept) = self.find_kept(directories, id).await? else {
             return Ok(false);
         };
@@ -305,6 +309,12 @@ impl Volumes {
 }
 
 impl Directories {
+    /// Returns the parent of the local volumes, without creating a temporary directory.
+    fn local_parent(&self) -> Option<PathBuf> {
+        let temporary = self.temporary.get().map(TempDir::path);
+        Some(self.directory.as_deref().or(temporary)?.join(VOLUMES))
+    }
+
     /// Keeps the files of a local volume that has left this node, and removes whatever else it has.
     pub(super) async fn release(&self, directory: PathBuf, files: KeptFiles) -> io::Result<()> {
         let own = self.root()?.join(VOLUMES).join(&files.volume);

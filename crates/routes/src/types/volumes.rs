@@ -100,4 +100,7 @@ pub struct KeptParameters {
 pub struct KeptList {
     /// The files that can be restored, in no particular order.
     pub kept: Vec<KeptFiles>,
+    /// The directories that no volume has any more. They have no `spec`, and do not expire.
+    #[serde(default)]
+    pub orphaned: Vec<KeptFiles>,
 }

@@ -28,6 +28,8 @@ const DESTROYS: &str = "This destroys these kept files for good:";
 pub(super) struct Held {
     pub(super) node: String,
     is_worker: bool,
+    /// Whether this is a directory that the node has found without a volume.
+    is_orphaned: bool,
     pub(super) files: KeptFiles,
 }
 
@@ -45,6 +47,17 @@ struct Version(Vec<Held>);
 impl Version {
     fn files(&self) -> &KeptFiles {
         &self.0[0].files
+    }
+
+    fn is_orphaned(&self) -> bool {
+        self.0[0].is_orphaned
+    }
+
+    fn reason(&self) -> String {
+        if self.is_orphaned() {
+            return "orphaned".to_owned();
+        }
+        self.files().reason.to_string()
     }
 
     fn age(&self) -> Duration {
@@ -78,7 +91,7 @@ impl Version {
             "{}: {}, {} at {}, on {}",
             files.id,
             files.title(),
-            files.reason,
+            self.reason(),
             files.time(),
             self.node_list()
         );
@@ -162,8 +175,9 @@ impl Inventory {
                 "no such files of the claim {claim} are kept; see `coracle volume list`, or name a backup with --from"
             ),
             [only] if wanted.id.is_some() => only,
-            // A worker can claim to have any files, and a node that is away may have later ones.
-            [only] if !only.0[0].is_worker && self.unknown.is_empty() => only,
+            // A worker can claim to have any files, an orphaned directory may be outdated, and a
+            // node that is away may have later files.
+            [only] if !only.0[0].is_worker && !only.is_orphaned() && self.unknown.is_empty() => only,
             _ => {
                 let choices: Vec<String> = found.iter().map(|it| it.describe()).collect();
                 claims::warn("These files are kept:", &choices);
@@ -204,12 +218,15 @@ async fn held_by(connection: Connection, node: Value) -> Result<Vec<Held>> {
     let list = tokio::time::timeout(NODE_TIMEOUT, request)
         .await
         .context("timed out")??;
-    let held = list.kept.into_iter().map(|files| Held {
+    let held = |files, is_orphaned| Held {
         node: parameters.node.clone(),
         is_worker,
+        is_orphaned,
         files,
-    });
-    Ok(held.collect())
+    };
+    let kept = list.kept.into_iter().map(|files| held(files, false));
+    let orphaned = list.orphaned.into_iter().map(|files| held(files, true));
+    Ok(kept.chain(orphaned).collect())
 }
 
 /// Escapes control characters, which a worker may have sent.
@@ -243,12 +260,13 @@ async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
     let row = |version: &Version| {
         let files = version.files();
         let age = version.age();
+ let expiry = if version.is_orphaned() { "never".to_owned() } else { human_duration(retention.saturating_sub(age)) };
         [
             printable(&files.id),
             printable(&files.title()),
-            files.reason.to_string(),
+            version.reason(),
             human_duration(age),
-            human_duration(retention.saturating_sub(age)),
+            expiry,
             version.node_list(),
         ]
     };
@@ -277,7 +295,7 @@ pub(crate) async fn confirm_retention(connection: &Connection, retention: Durati
         return Ok(());
     }
     let Inventory { versions, unknown } = Inventory::read(connection).await?;
-    let expired = versions.iter().filter(|version| version.age() >= retention);
+    let expired = versions.iter().filter(|version| !version.is_orphaned() && version.age() >= retention);
     let unlisted = unknown
         .iter()
         .map(|node| format!("any older ones on {node}"));
@@ -351,6 +369,7 @@ mod tests {
         Held {
             node: node.into(),
             is_worker: node == "worker",
+ is_orphaned: false,
             files,
         }
     }

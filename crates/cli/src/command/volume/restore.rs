@@ -209,6 +209,12 @@ async fn find_target(connection: &Connection, claim: &Claim) -> Result<Option<Va
 /// Fills a claim, and creates it first if necessary.
 pub(crate) async fn import(connection: &Connection, claim: &Claim, import: Import) -> Result<()> {
     let present = find_target(connection, claim).await?;
+    let size = &import.saved["spec"]["resources"]["requests"]["storage"];
+    ensure!(
+        present.is_some() || *size != "",
+        "the claim {} does not exist, and these files do not say its class and size; create the claim first",
+        full_name(connection, claim)
+    );
     let is_bound = present
         .as_ref()
         .is_some_and(|present| present["status"]["phase"] == "Bound");
