@@ -20,6 +20,7 @@ tests! {
     a_restore_to_another_node_leaves_kept_files_that_a_removal_names: [Members(2)],
     a_directory_whose_node_has_missed_two_moves_is_listed_and_restored: [Members(3)],
     a_directory_without_a_volume_stays_until_it_is_restored_or_purged: [],
+    a_database_is_not_replaced_with_other_files: [],
     kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off: [],
     directories_and_archives_are_restored_with_their_owners_and_modes: [Root],
 }
@@ -376,4 +377,23 @@ fn a_directory_without_a_volume_stays_until_it_is_restored_or_purged() {
     run(&a, "volume purge --all --yes").ok();
     assert!(!junk.exists());
     assert_eq!(fs::read_to_string(note).unwrap(), "data");
+}
+
+fn a_database_is_not_replaced_with_other_files() {
+    let a = one();
+    create_app(&a);
+    let refuses = |source: &str| {
+        let refusal = run(&a, &format!("volume restore data --as {DATABASE} {source}")).fails();
+        assert!(refusal.contains("no SQLite file"), "{refusal}");
+    };
+    fs::write(local_claim(&a, "data", "a").join("note"), "monday").unwrap();
+    fs::create_dir(a.path("files")).unwrap();
+    refuses("--from files");
+    a.write("files/database.sqlite", "CREATE TABLE t (a);");
+    refuses("--from files");
+    run(&a, "snapshot save a.backup").ok();
+    refuses("--from a.backup");
+    a.delete("pvc/data");
+    refuses(&format!("--kept {}", until_kept(&a, "deleted", 1)[0]));
+    until_row(&a, DATABASE, "tea");
 }

@@ -30,6 +30,10 @@ use self::source::{Data, Facts, Source};
 pub(crate) const FILES: &str = "files";
 const SUMMARY: &str = "summary";
 
+/// The files that a database opens in its claim. The second exists during an import.
+const DATABASE_FILES: [&str; 2] = ["files/database.sqlite", "files/replacement.sqlite"];
+const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
+
 /// The maximum size of an archive, in bytes. Holes in sparse files do not count.
 pub(crate) const BYTES_MAX: u64 = 1 << 40;
 /// The maximum number of files, directories and links in a volume.
@@ -344,12 +348,55 @@ fn verify(copy: &dyn Source, summary: Summary, has_sparse_files: bool) -> io::Re
 
 /// Reads the summary of an archive, and fails if the archive is incomplete.
 pub(crate) fn summary(archive: impl Read) -> io::Result<Summary> {
+    scan(archive, |_, _| Ok(()))
+}
+
+/// What a database would find in an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Payload {
+    Nothing,
+    Database,
+    OtherFiles,
+}
+
+/// Looks for a database in an archive, and fails if the archive is incomplete.
+pub(crate) fn payload(archive: impl Read) -> io::Result<Payload> {
+    let mut payload = Payload::Nothing;
+    scan(archive, |path, contents| {
+        if payload == Payload::Nothing && path != Path::new(FILES) {
+            payload = Payload::OtherFiles;
+        }
+        if let Some(contents) = contents
+            && DATABASE_FILES.map(Path::new).contains(&path)
+        {
+            let mut start = Vec::new();
+            contents.take(SQLITE_MAGIC.len() as u64).read_to_end(&mut start)?;
+            // A database has no header before its first write.
+            if start.is_empty() || start == SQLITE_MAGIC {
+                payload = Payload::Database;
+            }
+        }
+        Ok(())
+    })?;
+    Ok(payload)
+}
+
+/// Visits each entry before the summary, with its contents if it is a regular file.
+fn scan(
+    archive: impl Read,
+    mut visit: impl FnMut(&Path, Option<&mut dyn Read>) -> io::Result<()>,
+) -> io::Result<Summary> {
     let mut reader = Reader::new(archive);
     for entry in reader.entries()? {
-        let entry = entry?;
-        if entry.header().entry_type().is_file() && *entry.path_bytes() == *SUMMARY.as_bytes() {
+        let mut entry = entry?;
+        let kind = entry.header().entry_type();
+        let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        if kind.is_file() && path == SUMMARY {
             return read_summary(entry);
         }
+        let is_regular = kind.is_file() || kind.is_gnu_sparse();
+        let contents: &mut dyn Read = &mut entry;
+        visit(Path::new(&path), is_regular.then_some(contents))?;
     }
     Err(incomplete())
 }

@@ -15,6 +15,7 @@ use coracle_volume::{FileSystem, InodeId};
 use coracle_volume_driver::kept::Kept;
 use serde_json::Value;
 
+use super::archive::Payload;
 use super::{Directories, RESTORED, VolumeError, Volumes, archive};
 use crate::claims::VOLUMES;
 
@@ -49,8 +50,13 @@ impl Volumes {
     ) -> Result<(), VolumeError> {
         let done = match call {
             ImportCall::Check(source) => {
+                // A restored cluster gets all that its backup holds.
+                let is_chosen = matches!(source, ImportSource::Upload(_));
                 let files = self.open(directories, name, source).await?;
-                blocking(move || archive::summary(files).map(drop)).await
+                match blocking(move || archive::payload(files)).await {
+                    Ok(payload) if is_chosen => return self.check_payload(name, payload),
+                    read => read.map(drop),
+                }
             }
             ImportCall::Mount { epoch } => return self.mount(name, epoch).await.map(drop),
             ImportCall::SaveAside { epoch } => {
@@ -74,6 +80,22 @@ impl Volumes {
             }
         };
         done.map_err(VolumeError::Move)
+    }
+
+    /// Refuses files on which a volume's database would start empty, or not at all.
+    fn check_payload(&self, name: &str, payload: Payload) -> Result<(), VolumeError> {
+        let key = ObjectKey::new(PERSISTENT_VOLUMES, "", name);
+        let volume = self.link.replica.view().typed::<Value>(&key);
+        let suits_database = match payload {
+            Payload::Database => true,
+            // A backup may have a claim whose database was never opened.
+            Payload::Nothing => volume.is_some_and(|it| PersistentVolume(&it).awaits_restore()),
+            Payload::OtherFiles => false,
+        };
+        if !suits_database && self.replaced_files(name)?.spec.is_database {
+            return Err(VolumeError::NoDatabase);
+        }
+        Ok(())
     }
 
     fn host(&self, node: &str) -> Result<Arc<dyn coracle_volume::Volumes>, VolumeError> {

@@ -27,8 +27,6 @@ use crate::terminal::print_line;
 
 /// Where a tar archive has the word `ustar`.
 const TAR_MAGIC: std::ops::Range<usize> = 257..262;
-/// The file that a database opens in its claim.
-const DATABASE_FILE: &str = "database.sqlite";
 
 /// A request to fill a claim.
 pub(crate) struct Import {
@@ -131,13 +129,6 @@ async fn from_path(
     let saved = find_claim(connection, &arguments.claim).await?.with_context(|| {
         format!("the claim {name} does not exist, and {} does not say its class and size; create the claim first", path.display())
     })?;
-    if path.is_dir() && PersistentVolumeClaim(&saved).is_database() {
-        ensure!(
-            path.join(DATABASE_FILE).is_file(),
-            "{} has no {DATABASE_FILE}, so the database would be empty; `coracle sql --import` takes a file of any name",
-            path.display()
-        );
-    }
     Ok(request(saved, reader))
 }
 
