@@ -296,6 +296,18 @@ fn kept_files_go_before_a_low_disk_puts_the_node_under_pressure() {
     fs::create_dir_all(cluster.data_dir()).unwrap();
     let disk = SmallDisk::over(&cluster.data_dir());
     cluster.start(&["--name", "a", "--listen", &format!("{}:0", cluster.ip())]);
+    // Another tenant's files are the oldest, but smaller.
+    cluster.create("namespace/shop", json!({}));
+    let claims = "/api/v1/namespaces/shop/persistentvolumeclaims";
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim = json!({"metadata": {"name": "orders"}, "spec": spec});
+    cluster.request("POST", claims, &claim).ok();
+    fs::create_dir(cluster.path("files")).unwrap();
+    cluster.write("files/note", "tea");
+    cluster.until_ready("node/a");
+    cluster.coracle(&["volume", "restore", "orders", "-nshop", "--from=files"]).ok();
+    cluster.request("DELETE", claims, &json!({})).ok();
+    until_kept(&cluster, "shop/orders", 1);
     for name in ["old", "new"] {
         fs::write(
             local_claim(&cluster, name, "a").join("file"),
@@ -315,6 +327,7 @@ fn kept_files_go_before_a_low_disk_puts_the_node_under_pressure() {
             .contains("default/old, because the disk is almost full")
     });
     until_kept(&cluster, "default/old", 0);
+    until_kept(&cluster, "shop/orders", 1);
     until_kept(&cluster, "default/new", 1);
     assert!(
         !cluster

@@ -3,17 +3,18 @@
 //! A node keeps all such files at first, so this is the only place that destroys them unasked. It
 //! needs no majority to free a disk.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_api::cluster::settings::{ClusterSettings, SETTINGS};
 use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
-use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
+use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, RESOURCE_QUOTAS};
 use coracle_api::storage::{MOVED_FROM, attribute};
 use coracle_api::storage::kept::{KeptFiles, KeptSpec};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
-use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
+use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Uid, UserInfo};
 use coracle_base::{Instant, Now, Rng};
 use coracle_controllers::Watch;
 use coracle_store::View;
@@ -86,6 +87,8 @@ pub struct StoredFiles {
     pub is_complete: bool,
     /// Whether their file system is below an eviction threshold.
     pub is_disk_low: bool,
+    /// The space that they take on such a disk. It is 0 on any other.
+    pub bytes: u64,
 }
 
 /// A request to the driver. Only `List` returns anything.
@@ -196,6 +199,7 @@ impl VolumeRetention {
                 .is_some_and(|since| now.mono >= *since + grace),
         };
         let is_needed = is_needed_by_restore(context.view);
+        let charges = charges(context.view, stored);
         let causes = [
             Cause::Leftover,
             Cause::DiskLow,
@@ -203,11 +207,12 @@ impl VolumeRetention {
             Cause::Expired,
         ];
         causes.into_iter().find_map(|cause| {
+            let charge = |one: &StoredFiles| (cause == Cause::DiskLow).then(|| charges[namespace_of(one)]);
             let oldest = stored
                 .iter()
                 .filter(|one| applies(cause, one))
                 .filter(|one| !is_needed(&one.files) && !self.failed.contains(&one.path))
-                .min_by_key(|one| one.files.time())?;
+                .min_by_key(|one| (Reverse(charge(one)), one.files.time()))?;
             Some(Purge {
                 stored: oldest.clone(),
                 cause,
@@ -272,6 +277,29 @@ impl VolumeRetention {
 
 fn namespace_of(stored: &StoredFiles) -> &str {
     stored.files.claim.split('/').next().unwrap_or_default()
+}
+
+/// What a namespace keeps on a low disk. The one with the greatest charge loses its files first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Charge {
+    exceeds_quota: bool,
+    bytes: u64,
+}
+
+fn charges<'a>(view: &View, stored: &'a [StoredFiles]) -> BTreeMap<&'a str, Charge> {
+    let mut charges = BTreeMap::<&str, Charge>::new();
+    for one in stored {
+        let charge = charges.entry(namespace_of(one)).or_default();
+        charge.bytes = charge.bytes.saturating_add(one.bytes);
+    }
+    for (namespace, charge) in &mut charges {
+        let bytes = i64::try_from(charge.bytes).unwrap_or(i64::MAX);
+        charge.exceeds_quota = view
+            .list(&RESOURCE_QUOTAS, Some(*namespace))
+            .filter_map(|quota| Quantity::of(&quota.value(None)["spec"]["hard"]["requests.storage"]))
+            .any(|limit| bytes > limit.units());
+    }
+    charges
 }
 
 /// If the node keeps too many volumes, returns the namespace with the most, so that it cannot push

@@ -14,7 +14,7 @@ use std::{fs, future};
 use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::kept::{KeptFiles, KeptReason};
-use coracle_api::{ObjectKey, storage};
+use coracle_api::{ObjectKey, Quantity, storage};
 use coracle_disk::rename_durably;
 use coracle_disk::volume::Salvage;
 use coracle_engine::member_controller::{
@@ -27,6 +27,7 @@ use coracle_os::Amount;
 use coracle_peers::transfer::{self, blocking};
 use coracle_routes::table::{ListKeptFiles, PurgeKeptFiles};
 use coracle_routes::types::{KeptList, KeptListParameters, KeptParameters};
+use coracle_sandbox::usage::{Measured, measure};
 use coracle_volume::Mount;
 use coracle_volume_driver::kept::{self, ID_CHARS, Kept};
 use futures_util::future::BoxFuture;
@@ -40,6 +41,8 @@ use crate::claims::VOLUMES;
 
 /// The largest list of kept files that a member takes from another.
 const LIST_BYTES_MAX: usize = 4 << 20;
+/// What an inode counts as, because a disk can run out of them too. It is ext4's default ratio.
+const BYTES_PER_INODE: u64 = 16 << 10;
 
 /// What a node knows about its kept files while it runs.
 #[derive(Debug)]
@@ -50,6 +53,8 @@ pub(super) struct Retention {
     wanted: Notify,
     /// Whether the last listing found any.
     has_files: AtomicBool,
+    /// The sizes of those that it found on a low disk. Kept files never change.
+    sizes: Mutex<BTreeMap<PathBuf, u64>>,
     /// The kept directories that are about to become volumes, by the volume's name.
     staged: Mutex<BTreeMap<String, Staged>>,
 }
@@ -70,6 +75,7 @@ impl Retention {
             has_engine: docker.is_some(),
             wanted: Notify::new(),
             has_files: AtomicBool::new(false),
+            sizes: Mutex::default(),
             staged: Mutex::default(),
         }
     }
@@ -80,6 +86,29 @@ impl Retention {
 
     pub(super) fn unstage(&self, volume: &str) -> Option<Staged> {
         self.staged.lock().remove(volume)
+    }
+
+    async fn describe(&self, found: Vec<Kept>) -> io::Result<Vec<StoredFiles>> {
+        let known = std::mem::take(&mut *self.sizes.lock());
+        let mut described = Vec::new();
+        for kept in found {
+            let mut stored = StoredFiles {
+                is_disk_low: kept.path.parent().is_some_and(|it| self.is_disk_low(it)),
+                is_complete: kept.is_complete,
+                path: kept.path.clone(),
+                files: kept.files.clone(),
+                bytes: 0,
+            };
+            if stored.is_disk_low {
+                stored.bytes = match known.get(&kept.path) {
+                    Some(bytes) => *bytes,
+                    None => blocking(move || Ok(charged_bytes(&kept))).await?,
+                };
+                self.sizes.lock().insert(stored.path.clone(), stored.bytes);
+            }
+            described.push(stored);
+        }
+        Ok(described)
     }
 
     fn is_disk_low(&self, directory: &Path) -> bool {
@@ -207,16 +236,7 @@ impl Volumes {
                 retention
                     .has_files
                     .store(!found.is_empty(), Ordering::Relaxed);
-                let stored = found.into_iter().map(|kept| StoredFiles {
-                    is_disk_low: kept
-                        .path
-                        .parent()
-                        .is_some_and(|it| retention.is_disk_low(it)),
-                    is_complete: kept.is_complete,
-                    path: kept.path,
-                    files: kept.files,
-                });
-                return Ok(stored.collect());
+                return Ok(retention.describe(found).await?);
             }
         }
         Ok(Vec::new())
@@ -358,6 +378,19 @@ pub(super) fn replace(directory: &Path, replaced: &Kept, staged: Staged) -> io::
         rename_durably(&replaced.path, directory)?;
     }
     installed
+}
+
+/// Measures kept files. Those that this user may not read count as a full claim.
+fn charged_bytes(kept: &Kept) -> u64 {
+    if kept.path.is_file() {
+        return kept.path.metadata().map_or(0, |archive| archive.len());
+    }
+    let Measured { footprint, error } = measure(&kept.path);
+    let bytes = footprint.bytes.max(footprint.inodes * BYTES_PER_INODE);
+    match kept.files.spec.size.parse::<Quantity>() {
+        Ok(size) if error.is_some() => bytes.max(size.units().unsigned_abs()),
+        _ => bytes,
+    }
 }
 
 /// A directory that this user may not read counts as having files.

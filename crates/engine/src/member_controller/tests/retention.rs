@@ -1,5 +1,6 @@
 //! When a node purges kept files.
 
+use coracle_api::resources::RESOURCE_QUOTAS;
 use coracle_api::storage::MOVE;
 use coracle_api::storage::kept::KeptFiles;
 use coracle_base::Timestamp;
@@ -29,6 +30,7 @@ impl Node {
             },
             is_complete: true,
             is_disk_low: false,
+ bytes: 100,
         });
         Self {
             driver: Driver::new(VolumeRetention::new("a".into())),
@@ -101,4 +103,14 @@ fn a_namespace_with_too_many_kept_files_loses_only_its_own() {
     let mut claims = vec!["lab/scratch"; 1_001];
     claims[0] = "shop/data";
     assert_eq!(Node::keeping(&claims).purges_after(DAY), ["1"]);
+}
+
+#[test]
+fn a_low_disk_costs_a_namespace_beyond_its_quota_first_and_then_the_one_that_keeps_most() {
+    let mut node = Node::keeping(&["blog/data", "shop/data", "lab/a", "lab/b"]);
+    node.stored[1].bytes = 1_000;
+    let quota = json!({"spec": {"hard": {"requests.storage": "150"}}});
+    node.driver.put(&ObjectKey::new(RESOURCE_QUOTAS, "lab", "q"), quota, &[]);
+    node.room = 2;
+    assert_eq!(node.purges_after(DAY), ["2", "1"]);
 }
