@@ -9,11 +9,13 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::data::kept_files::{local_claim, until_kept};
+use crate::command_line::develop::until_contains;
 use crate::harness::{Cluster, Notes, Options, eventually, finish, machines, program};
 use crate::tests;
 
 tests! {
     a_program_that_has_filled_the_disk_deletes_a_file_of_its_claim_and_writes_again: [Namespaces, WasmTargets],
+    a_file_of_a_claim_is_deleted_although_both_other_disks_are_full: [Namespaces, WasmTargets, Members(3)],
     a_deleted_file_of_a_claim_frees_the_disk_while_the_program_keeps_writing: [WasmTargets],
     a_member_runs_starts_and_accepts_deletions_on_a_full_disk: [Namespaces],
     a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members: [Namespaces, Members(3)],
@@ -418,4 +420,20 @@ fn a_deleted_file_of_a_claim_frees_the_disk_while_the_program_keeps_writing() {
     });
     let status = cluster.coracle(&["status", "--all"]).reported();
     assert!(status.contains("volume logs"), "{status}");
+}
+
+fn a_file_of_a_claim_is_deleted_although_both_other_disks_are_full() {
+    let [a, b, c] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
+    let disks = [&b, &c].map(|member| {
+        let copies = member.data_dir().join("replicated");
+        fs::create_dir_all(&copies).expect("a directory is created");
+        SmallDisk::over(&copies)
+    });
+    let notes = Notes::start_in("replicated", &a, "notes", "a");
+    until_contains("3 of 3", || a.coracle(&["why", "pvc/notes"]).stdout);
+    a.read(&notes.url("store/8")).ok();
+    disks.iter().for_each(SmallDisk::fill);
+
+    a.read(&notes.url("delete")).ok();
+    a.read(&notes.url("store/2")).ok();
 }

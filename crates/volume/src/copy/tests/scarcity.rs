@@ -17,7 +17,7 @@ impl Group {
         (group, session)
     }
 
-    fn empty_file(&mut self, session: SessionId) {
+    fn empty_file(&mut self, session: SessionId) -> Result<(), FileError> {
         let changes = SetAttributes {
             length: Some(0),
             ..SetAttributes::default()
@@ -29,7 +29,7 @@ impl Group {
         self.copies[0]
             .submit(self.now, session, operation, u64::MAX)
             .unwrap();
-        self.call(0, session, Input::Sync).unwrap();
+        self.call(0, session, Input::Sync)
     }
 }
 
@@ -60,7 +60,7 @@ fn deleted_data_leaves_every_disk_although_the_volume_never_rests() {
     for copy in &mut group.copies {
         copy.limits.reclaim_bytes = 20_000;
     }
-    group.empty_file(session);
+    group.empty_file(session).unwrap();
     for value in 0..10 {
         group.commit(session, 0, value);
         group.advance(1);
@@ -83,10 +83,23 @@ fn on_a_nearly_full_disk_a_write_waits_and_fails_but_a_deletion_frees_its_blocks
     );
     assert!(group.copies[0].report().full);
 
-    group.empty_file(session);
+    group.empty_file(session).unwrap();
     group.advance(5);
     assert!(group.disks[0].blocks.is_empty());
     group.copies[0].allow(Allowance::default());
     group.commit(session, 0, 1);
     assert_eq!(group.copies[0].report().state, CopyState::Current);
+}
+
+#[test]
+fn a_deletion_that_both_other_disks_have_no_room_for_fails_its_sync_and_destroys_nothing() {
+    let (mut group, session) = Group::with_blocks();
+    for node in [1, 2] {
+        group.disks[node].is_stuck = true;
+        group.step(node, Input::DiskFull);
+    }
+    group.write(session, 0, 1).unwrap();
+    group.empty_file(session).unwrap_err();
+    assert!(group.copies[1..].iter().all(|copy| copy.report().full));
+    assert!(group.disks.iter().all(|disk| disk.blocks.len() == 10));
 }
