@@ -3,6 +3,8 @@
 //! To resume a log, it reads that log again and skips what it has printed. `sinceTime` would lose
 //! lines, because their times are not in order. A node keeps at most 1 MiB of each log.
 
+use std::collections::{BTreeMap, VecDeque};
+
 use anyhow::Result;
 use coracle_api::json::items;
 use coracle_base::Timestamp;
@@ -14,6 +16,8 @@ use crate::terminal::{note, write};
 
 /// How many terminated instances of a container have a log.
 const KEPT_INSTANCES: i64 = 5;
+/// How many times of printed lines a follower remembers. One log has fewer lines.
+const TIMES_MAX: usize = 32_768;
 
 /// Turns the lines of one log into output.
 pub(crate) trait Format: Send + 'static {
@@ -107,7 +111,7 @@ struct Follower {
     format: Box<dyn Format>,
     /// The restart count of the first instance that may have more lines.
     unfinished: i64,
-    printed: Position,
+    printed: Printed,
     has_started: bool,
     /// Set by a failure, until a line arrives again.
     is_interrupted: bool,
@@ -122,7 +126,7 @@ impl Follower {
             instance: instance.clone(),
             format,
             unfinished: instance.restarts,
-            printed: Position::default(),
+            printed: Printed::default(),
             has_started: false,
             is_interrupted: false,
             has_reader: true,
@@ -195,8 +199,9 @@ impl Follower {
         };
         read(connection, &self.instance, "", &mut take).await?;
         times.truncate(times.len().saturating_sub(tail as usize));
+        let mut reading = Reading::default();
         for time in times {
-            self.printed.advance(time);
+            self.printed.insert(&mut reading, time);
         }
         self.selection.tail = None;
         Ok(())
@@ -204,19 +209,18 @@ impl Follower {
 
     async fn print(&mut self, connection: &Connection, parameters: &str) -> Result<()> {
         let pod = &self.instance.pod;
-        let mut position = Position::default();
+        let mut reading = Reading::default();
+ let has_printed = !self.printed.lines.is_empty();
         let mut take = |line: Line| {
-            position.advance(line.time);
             let was_interrupted = std::mem::take(&mut self.is_interrupted);
-            if position <= self.printed {
+            if !self.printed.insert(&mut reading, line.time) {
                 return true;
             }
-            if was_interrupted && self.printed.latest.is_some() {
+            if was_interrupted && has_printed {
                 note(&format!(
                     "The log of pod {pod} may have dropped lines in the meantime."
                 ));
             }
-            self.printed = position;
             let output = self.format.line(&self.selection.show(&line));
             self.has_reader &= write(output.as_bytes());
             self.has_reader
@@ -227,47 +231,78 @@ impl Follower {
     }
 }
 
-/// A place in a container's logs. It grows with each line, and stays valid when a log drops its
-/// oldest lines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Position {
-    latest: Option<Timestamp>,
-    /// The number of lines since the first one that had this time.
-    lines: u64,
+/// The printed lines of a container's logs. A time identifies lines, but says nothing about their
+/// order, because a clock may be set back.
+#[derive(Debug, Default)]
+struct Printed {
+    /// The number of lines with each time.
+    lines: BTreeMap<Timestamp, u64>,
+    /// Those times in the order of their first lines.
+    order: VecDeque<Timestamp>,
 }
 
-impl Position {
-    fn advance(&mut self, time: Option<Timestamp>) {
-        if time > self.latest {
-            *self = Self {
-                latest: time,
-                lines: 0,
-            };
+/// One pass over a log, which begins with the printed lines that the log still has.
+#[derive(Debug, Default)]
+struct Reading {
+    /// The time of the current line. The later pieces of a long line have none of their own.
+    time: Timestamp,
+    seen: BTreeMap<Timestamp, u64>,
+    has_reached_new: bool,
+}
+
+impl Printed {
+    /// Records the next line of a reading, and returns whether it is new.
+    fn insert(&mut self, reading: &mut Reading, time: Option<Timestamp>) -> bool {
+        reading.time = time.unwrap_or(reading.time);
+        let printed = self.lines.entry(reading.time).or_default();
+        if !reading.has_reached_new {
+            let seen = reading.seen.entry(reading.time).or_default();
+            *seen += 1;
+            if *seen <= *printed {
+                return false;
+            }
+            reading.has_reached_new = true;
         }
-        self.lines += 1;
+        if *printed == 0 {
+            self.order.push_back(reading.time);
+        }
+        *printed += 1;
+        if self.order.len() > TIMES_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.lines.remove(&oldest);
+        }
+        true
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
-    fn after(seconds: &[u64]) -> Position {
-        let mut position = Position::default();
-        for second in seconds {
-            position.advance(Some(Timestamp::EPOCH + Duration::from_secs(*second)));
+    /// Returns what is printed of several readings. A line is its time in seconds.
+    fn output(logs: &[&[i64]]) -> Vec<i64> {
+        let mut printed = Printed::default();
+        let mut output = Vec::new();
+        for log in logs {
+            let mut reading = Reading::default();
+            let is_new = |line: &i64| printed.insert(&mut reading, Some(Timestamp::from_secs(*line)));
+            output.extend(log.iter().copied().filter(is_new));
         }
-        position
+        output
     }
 
     #[test]
-    fn a_position_grows_with_lines_of_any_time_and_outlasts_dropped_lines() {
+    fn a_resumed_log_prints_each_line_once_although_it_has_dropped_its_oldest() {
         let log = [1, 3, 3, 2, 3, 4];
-        for length in 0..log.len() {
-            assert!(after(&log[..length]) < after(&log[..=length]));
+        for length in 1..=log.len() {
+            assert_eq!(output(&[&log[..length], &log[1..], &log]), log);
         }
-        assert_eq!(after(&log[1..4]), after(&log[..4]));
+    }
+
+    #[test]
+    fn no_line_is_skipped_after_the_clock_was_set_back() {
+        assert_eq!(output(&[&[8, 9], &[1, 2]]), [8, 9, 1, 2]);
+        assert_eq!(output(&[&[9, 1], &[1, 2]]), [9, 1, 2]);
     }
 }
