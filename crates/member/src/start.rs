@@ -221,8 +221,8 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
 /// has been.
 fn checked_record(options: &ClusterConfig) -> Result<Option<DirectoryRecord>, Error> {
     if let Some(data_dir) = &options.data_dir {
- coracle_disk::check_is_mounted(data_dir)?;
- }
+        coracle_disk::check_is_mounted(data_dir)?;
+    }
     let (Some(data_dir), Some(key_dir)) = (&options.data_dir, &options.key_dir) else {
         return Ok(None);
     };

@@ -72,7 +72,9 @@ pub enum VolumeError {
     NotKept(String),
     #[error("an unfinished restore needs the kept files {0:?}")]
     KeptForRestore(String),
-    #[error("the claim holds a database, but the files have no SQLite file named database.sqlite; `coracle sql --import` takes a file of any name")]
+    #[error(
+        "the claim holds a database, but the files have no SQLite file named database.sqlite; `coracle sql --import` takes a file of any name"
+    )]
     NoDatabase,
     #[error("the files of a volume cannot be moved, saved or restored under virtual time")]
     VirtualTime,

@@ -53,7 +53,7 @@ fn a_guest_that_listens_only_on_loopback_is_named_by_every_command() {
     );
     let cause =
         "service/web: The program listens only on 127.0.0.1:8080, so the Service cannot reach it.";
-    until_contains(cause, || cluster.coracle(&["status"]).reported());
+    until_failing(&cluster, cause);
     until_contains(cause, || coracle("list"));
     until_contains(
         "On port 8080, the program listens only on 127.0.0.1",
@@ -182,9 +182,25 @@ fn two_machines_that_join_at_once_do_not_warn_about_each_other() {
     until_contains("survives the loss of 1 voter", || {
         first.coracle(&["status"]).reported()
     });
+    first.until_ready("node");
+    first.coracle(&["status"]).ok();
     for output in joined.iter().map(Cluster::output) {
         assert!(!output.contains("WARN coracle_peers"), "{output}");
     }
+}
+
+/// Waits until `status` names a cause, and checks that it then asks for attention.
+#[track_caller]
+pub(crate) fn until_failing(cluster: &Cluster, cause: &str) {
+    let status = eventually(&format!("the status has {cause:?}"), || {
+        let ran = cluster.coracle(&["status"]);
+        if ran.stdout.contains(cause) {
+            Ok(ran)
+        } else {
+            Err(ran)
+        }
+    });
+    status.needs_attention("Failing");
 }
 
 /// A command that is killed on drop.

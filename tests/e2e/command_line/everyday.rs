@@ -100,7 +100,7 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
             Err(explanation)
         }
     });
-    let status = coracle("status").reported();
+    let status = coracle("status").needs_attention("Pods");
     for part in [
         "leader",
         "2 of 3 healthy",

@@ -105,12 +105,17 @@ fn a_member_stops_and_leaves_a_directory_alone_that_took_the_place_of_its_own() 
 fn no_cluster_is_founded_before_the_disk_with_the_data_and_the_keys_is_mounted() {
     let mut cluster = Cluster::not_started();
     let home = cluster.directory().to_owned();
-    cluster.write("fstab", &format!("LABEL=home {}/ ext4 nofail\n", home.display()));
+    cluster.write(
+        "fstab",
+        &format!("LABEL=home {}/ ext4 nofail\n", home.display()),
+    );
     let listen = format!("{}:0", cluster.ip());
     let after = |step: &str| {
         let script = format!(r#"mount --bind ~/fstab /etc/fstab; {step}; exec "$0" "$@""#);
         let mut command = Command::new("unshare");
-        command.env("HOME", &home).args(["--mount", "sh", "-ec", &script]);
+        command
+            .env("HOME", &home)
+            .args(["--mount", "sh", "-ec", &script]);
         command.arg(program(&home).get_program());
         command
     };

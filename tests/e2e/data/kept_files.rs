@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::command_line::develop::until_contains;
+use crate::command_line::diagnosis::until_failing;
 use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, machines};
 use crate::membership::workers::worker;
 use crate::tests;
@@ -129,15 +129,13 @@ fn a_database_that_is_deleted_in_use_outlasts_its_pods_and_can_be_kept() {
     create_app(&a);
     delete_in_use(&a);
     a.scale("deployment/app", 0);
-    until_contains("is waiting for deployment/app", || {
-        run(&a, "status").reported()
-    });
+    until_failing(&a, "is waiting for deployment/app");
     until_row(&a, DATABASE, "tea");
     let restore = || run(&a, &format!("volume restore {DATABASE}"));
     assert!(restore().fails().contains("coracle volume cancel"));
 
     run(&a, &format!("volume cancel {DATABASE}")).ok();
-    assert!(!run(&a, "status").reported().contains("deletion"));
+    assert!(!run(&a, "status").ok().contains("deletion"));
     until_row(&a, DATABASE, "tea");
 
     // Without pods, the workload does not hold up a deletion.
@@ -154,9 +152,7 @@ fn a_mounted_claim_whose_deletion_is_canceled_serves_the_next_pod() {
     for what in ["pvc", "pv"] {
         a.request("DELETE", what, &json!({})).ok();
     }
-    until_contains("The deletion of claim notes", || {
-        run(&a, "status").reported()
-    });
+    until_failing(&a, "The deletion of claim notes");
     run(&a, "volume cancel notes").ok();
     assert!(!a.read("pv").text.contains("deletionTimestamp"));
     a.delete("pod/notes-0");
@@ -175,7 +171,9 @@ fn the_backup_of_a_database_that_is_being_deleted_restores_its_rows() {
         .ok();
     new.start(&["--name", "new", "--listen", &format!("{}:0", new.ip())]);
     until_row(&new, DATABASE, "tea");
-    assert!(!run(&new, "status").reported().contains("deletion"));
+    // No node fits the application's pod.
+    let status = run(&new, "status").needs_attention("Pods");
+    assert!(!status.contains("deletion"), "{status}");
 
     run(
         &a,
@@ -185,9 +183,7 @@ fn the_backup_of_a_database_that_is_being_deleted_restores_its_rows() {
     until_row(&a, "monday", "tea");
 
     a.scale("deployment/app", 0);
-    until_contains("is waiting for deployment/app", || {
-        run(&a, "status").reported()
-    });
+    until_failing(&a, "is waiting for deployment/app");
     a.delete("deployment/app");
     a.until_gone(&format!("pvc/{DATABASE}"));
 }
@@ -361,7 +357,10 @@ fn a_directory_without_a_volume_stays_until_it_is_restored_or_purged() {
         fs::write(&note, name).unwrap();
         let claim = format!("pvc/{name}");
         let volume = format!("pv/{}", a.field(&claim, "/spec/volumeName"));
-        a.patch(&volume, json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}));
+        a.patch(
+            &volume,
+            json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}),
+        );
         a.delete(&claim);
         a.delete(&volume);
         note

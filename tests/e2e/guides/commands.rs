@@ -705,7 +705,7 @@ fn teammates(cluster: &User) {
         settings.ends_with("store-quota                64.00 MiB\n"),
         "{settings}"
     );
-    let status = cluster.coracle(&["status"]).reported();
+    let status = cluster.coracle(&["status"]).ok();
     assert!(status.contains(" of 64.00 MiB used\n"), "{status}");
 }
 

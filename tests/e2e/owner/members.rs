@@ -236,7 +236,9 @@ impl Session<'_> {
             // The removal may be half done, so the owner finishes it.
             self.start_stopped();
             self.until(|session| session.is_listed(host, name))?;
-            if self.asks_about_local_files(host, &line)? { self.run(host, &confirmed)?; }
+            if self.asks_about_local_files(host, &line)? {
+                self.run(host, &confirmed)?;
+            }
         }
         if outcome == Outcome::Succeeded || !self.until(|session| session.is_listed(host, name))? {
             self.terminate(machine)?;

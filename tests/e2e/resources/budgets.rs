@@ -50,7 +50,9 @@ fn core_dumps_are_listed_and_go_with_their_pods() {
     let cluster = one_member(|program| program);
     check(&cluster, |lab, _| {
         excesses::crash_with_dumps(lab, 2, 1);
-        let status = cluster.coracle(&["status", "--all"]).reported();
+        let status = cluster
+            .coracle(&["status", "--all"])
+            .needs_attention("Pods");
         let dumps = status.lines().find(|line| line.contains("core dumps"));
         let is_listed = dumps.is_some_and(|line| line.contains("pod lab/crash-1 (1.0"));
         assert!(is_listed && status.contains("guest memory"), "{status}");

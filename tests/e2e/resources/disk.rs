@@ -8,8 +8,8 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::data::kept_files::{local_claim, until_kept};
 use crate::command_line::develop::until_contains;
+use crate::data::kept_files::{local_claim, until_kept};
 use crate::harness::{Cluster, Notes, Options, eventually, finish, machines, program};
 use crate::tests;
 
@@ -301,13 +301,16 @@ fn kept_files_go_before_a_low_disk_puts_the_node_under_pressure() {
     // Another tenant's files are the oldest, but smaller.
     cluster.create("namespace/shop", json!({}));
     let claims = "/api/v1/namespaces/shop/persistentvolumeclaims";
-    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let spec =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let claim = json!({"metadata": {"name": "orders"}, "spec": spec});
     cluster.request("POST", claims, &claim).ok();
     fs::create_dir(cluster.path("files")).unwrap();
     cluster.write("files/note", "tea");
     cluster.until_ready("node/a");
-    cluster.coracle(&["volume", "restore", "orders", "-nshop", "--from=files"]).ok();
+    cluster
+        .coracle(&["volume", "restore", "orders", "-nshop", "--from=files"])
+        .ok();
     cluster.request("DELETE", claims, &json!({})).ok();
     until_kept(&cluster, "shop/orders", 1);
     for name in ["old", "new"] {
@@ -418,7 +421,7 @@ fn a_deleted_file_of_a_claim_frees_the_disk_while_the_program_keeps_writing() {
             Err(stored())
         }
     });
-    let status = cluster.coracle(&["status", "--all"]).reported();
+    let status = cluster.coracle(&["status", "--all"]).ok();
     assert!(status.contains("volume logs"), "{status}");
 }
 

@@ -269,11 +269,17 @@ async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
 }
 
 /// Looks up what a removal puts at risk. Only a user who has accepted any loss goes on without it.
-async fn at_risk<T: Default>(what: &str, yes: bool, lookup: impl Future<Output = Result<T>>) -> Result<T> {
+async fn at_risk<T: Default>(
+    what: &str,
+    yes: bool,
+    lookup: impl Future<Output = Result<T>>,
+) -> Result<T> {
     if yes {
         return Ok(claims::or_note(what, lookup).await);
     }
-    lookup.await.with_context(|| format!("nothing was done, because the affected {what} cannot be listed"))
+    lookup
+        .await
+        .with_context(|| format!("nothing was done, because the affected {what} cannot be listed"))
 }
 
 /// Lists the local claims and the kept files that leave with a member. Returns whether there are any.

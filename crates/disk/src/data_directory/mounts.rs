@@ -32,7 +32,11 @@ pub fn check_is_mounted(directory: &Path) -> Result<(), Error> {
 }
 
 fn missing_mount(directory: &Path) -> Option<PathBuf> {
-    let read = |table| Some(mount_points(&String::from_utf8_lossy(&fs::read(table).ok()?)));
+    let read = |table| {
+        Some(mount_points(&String::from_utf8_lossy(
+            &fs::read(table).ok()?,
+        )))
+    };
     let mounted = read(MOUNTED)?;
     let given = absolute(directory).ok()?;
     let resolved = without_links(&given)?;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use coracle_api::cluster::settings::{ClusterSettings, SETTINGS};
 use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, RESOURCE_QUOTAS};
-use coracle_api::storage::{MOVED_FROM, attribute};
 use coracle_api::storage::kept::{KeptFiles, KeptSpec};
+use coracle_api::storage::{MOVED_FROM, attribute};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Uid, UserInfo};
 use coracle_base::{Instant, Now, Rng};
@@ -207,7 +207,8 @@ impl VolumeRetention {
             Cause::Expired,
         ];
         causes.into_iter().find_map(|cause| {
-            let charge = |one: &StoredFiles| (cause == Cause::DiskLow).then(|| charges[namespace_of(one)]);
+            let charge =
+                |one: &StoredFiles| (cause == Cause::DiskLow).then(|| charges[namespace_of(one)]);
             let oldest = stored
                 .iter()
                 .filter(|one| applies(cause, one))
@@ -296,7 +297,9 @@ fn charges<'a>(view: &View, stored: &'a [StoredFiles]) -> BTreeMap<&'a str, Char
         let bytes = i64::try_from(charge.bytes).unwrap_or(i64::MAX);
         charge.exceeds_quota = view
             .list(&RESOURCE_QUOTAS, Some(*namespace))
-            .filter_map(|quota| Quantity::of(&quota.value(None)["spec"]["hard"]["requests.storage"]))
+            .filter_map(|quota| {
+                Quantity::of(&quota.value(None)["spec"]["hard"]["requests.storage"])
+            })
             .any(|limit| bytes > limit.units());
     }
     charges

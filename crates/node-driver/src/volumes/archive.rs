@@ -370,7 +370,9 @@ pub(crate) fn payload(archive: impl Read) -> io::Result<Payload> {
             && DATABASE_FILES.map(Path::new).contains(&path)
         {
             let mut start = Vec::new();
-            contents.take(SQLITE_MAGIC.len() as u64).read_to_end(&mut start)?;
+            contents
+                .take(SQLITE_MAGIC.len() as u64)
+                .read_to_end(&mut start)?;
             // A database has no header before its first write.
             if start.is_empty() || start == SQLITE_MAGIC {
                 payload = Payload::Database;

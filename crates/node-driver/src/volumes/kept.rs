@@ -160,7 +160,7 @@ impl Volumes {
             let complete = found.into_iter().filter(|kept| kept.is_complete);
             Ok(KeptList {
                 kept: complete.map(|kept| kept.files).collect(),
- orphaned: self.orphans_on(node, &directories).await?,
+                orphaned: self.orphans_on(node, &directories).await?,
             })
         })
     }
@@ -257,7 +257,11 @@ impl Volumes {
 
     /// Looks for kept files on this member's node. It may have two copies of a volume, if it was
     /// replacing a damaged one.
-    async fn find_kept(&self, directories: &Directories, id: &str) -> Result<Option<Kept>, VolumeError> {
+    async fn find_kept(
+        &self,
+        directories: &Directories,
+        id: &str,
+    ) -> Result<Option<Kept>, VolumeError> {
         let found = self.kept_on(&self.link.node, directories).await?;
         let named = found.into_iter().filter(|kept| kept.files.id == id);
         match named.max_by_key(|kept| kept.files.copy.as_ref().and_then(|copy| copy.position)) {

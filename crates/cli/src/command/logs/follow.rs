@@ -210,7 +210,7 @@ impl Follower {
     async fn print(&mut self, connection: &Connection, parameters: &str) -> Result<()> {
         let pod = &self.instance.pod;
         let mut reading = Reading::default();
- let has_printed = !self.printed.lines.is_empty();
+        let has_printed = !self.printed.lines.is_empty();
         let mut take = |line: Line| {
             let was_interrupted = std::mem::take(&mut self.is_interrupted);
             if !self.printed.insert(&mut reading, line.time) {
@@ -286,7 +286,8 @@ mod tests {
         let mut output = Vec::new();
         for log in logs {
             let mut reading = Reading::default();
-            let is_new = |line: &i64| printed.insert(&mut reading, Some(Timestamp::from_secs(*line)));
+            let is_new =
+                |line: &i64| printed.insert(&mut reading, Some(Timestamp::from_secs(*line)));
             output.extend(log.iter().copied().filter(is_new));
         }
         output

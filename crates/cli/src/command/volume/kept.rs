@@ -177,7 +177,9 @@ impl Inventory {
             [only] if wanted.id.is_some() => only,
             // A worker can claim to have any files, an orphaned directory may be outdated, and a
             // node that is away may have later files.
-            [only] if !only.0[0].is_worker && !only.is_orphaned() && self.unknown.is_empty() => only,
+            [only] if !only.0[0].is_worker && !only.is_orphaned() && self.unknown.is_empty() => {
+                only
+            }
             _ => {
                 let choices: Vec<String> = found.iter().map(|it| it.describe()).collect();
                 claims::warn("These files are kept:", &choices);
@@ -260,7 +262,11 @@ async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
     let row = |version: &Version| {
         let files = version.files();
         let age = version.age();
- let expiry = if version.is_orphaned() { "never".to_owned() } else { human_duration(retention.saturating_sub(age)) };
+        let expiry = if version.is_orphaned() {
+            "never".to_owned()
+        } else {
+            human_duration(retention.saturating_sub(age))
+        };
         [
             printable(&files.id),
             printable(&files.title()),
@@ -295,7 +301,9 @@ pub(crate) async fn confirm_retention(connection: &Connection, retention: Durati
         return Ok(());
     }
     let Inventory { versions, unknown } = Inventory::read(connection).await?;
-    let expired = versions.iter().filter(|version| !version.is_orphaned() && version.age() >= retention);
+    let expired = versions
+        .iter()
+        .filter(|version| !version.is_orphaned() && version.age() >= retention);
     let unlisted = unknown
         .iter()
         .map(|node| format!("any older ones on {node}"));
@@ -369,7 +377,7 @@ mod tests {
         Held {
             node: node.into(),
             is_worker: node == "worker",
- is_orphaned: false,
+            is_orphaned: false,
             files,
         }
     }

@@ -30,7 +30,7 @@ impl Node {
             },
             is_complete: true,
             is_disk_low: false,
- bytes: 100,
+            bytes: 100,
         });
         Self {
             driver: Driver::new(VolumeRetention::new("a".into())),
@@ -110,7 +110,8 @@ fn a_low_disk_costs_a_namespace_beyond_its_quota_first_and_then_the_one_that_kee
     let mut node = Node::keeping(&["blog/data", "shop/data", "lab/a", "lab/b"]);
     node.stored[1].bytes = 1_000;
     let quota = json!({"spec": {"hard": {"requests.storage": "150"}}});
-    node.driver.put(&ObjectKey::new(RESOURCE_QUOTAS, "lab", "q"), quota, &[]);
+    node.driver
+        .put(&ObjectKey::new(RESOURCE_QUOTAS, "lab", "q"), quota, &[]);
     node.room = 2;
     assert_eq!(node.purges_after(DAY), ["2", "1"]);
 }

@@ -20,7 +20,11 @@ use super::{Directories, VolumeError, Volumes, has_files};
 use crate::claims::{VOLUMES, claim_file, claim_of};
 
 impl Volumes {
-    pub(super) async fn orphans_on(&self, node: &str, directories: &Directories) -> Result<Vec<KeptFiles>, VolumeError> {
+    pub(super) async fn orphans_on(
+        &self,
+        node: &str,
+        directories: &Directories,
+    ) -> Result<Vec<KeptFiles>, VolumeError> {
         let Some(parent) = directories.local_parent().filter(|it| it.exists()) else {
             return Ok(Vec::new());
         };
@@ -37,7 +41,12 @@ impl Volumes {
     }
 
     /// Turns the orphaned directory with this ID into kept files, if there is one.
-    pub(super) async fn keep_orphan(&self, node: &str, directories: &Directories, id: &str) -> Result<Option<Kept>, VolumeError> {
+    pub(super) async fn keep_orphan(
+        &self,
+        node: &str,
+        directories: &Directories,
+        id: &str,
+    ) -> Result<Option<Kept>, VolumeError> {
         let orphans = self.orphans_on(node, directories).await?;
         let Some(mut files) = orphans.into_iter().find(|files| files.id == id) else {
             return Ok(None);
@@ -73,7 +82,10 @@ fn describe(node: &str, directory: &Path) -> Option<KeptFiles> {
     let changed = modified(directory).max(modified(&claim_file(directory)))?;
     let since = changed.rfc3339_micro();
     // With the time, a later directory of the same volume gets another ID.
-    let mut id = hex::encode(digest(&SHA256, format!("{node}/{volume}/{since}").as_bytes()));
+    let mut id = hex::encode(digest(
+        &SHA256,
+        format!("{node}/{volume}/{since}").as_bytes(),
+    ));
     id.truncate(ID_CHARS);
     Some(KeptFiles {
         id,
@@ -86,5 +98,10 @@ fn describe(node: &str, directory: &Path) -> Option<KeptFiles> {
 
 fn modified(path: &Path) -> Option<Timestamp> {
     let time = path.metadata().ok()?.modified().ok()?;
-    Some(Timestamp::EPOCH + time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+    Some(
+        Timestamp::EPOCH
+            + time
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default(),
+    )
 }
