@@ -23,6 +23,7 @@ mod outgoing;
 mod plugins;
 mod readme;
 mod replicated_claims;
+mod resets;
 mod restarts;
 mod search;
 mod simulation;

@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use coracle_runtime::ResetFlag;
+use coracle_os::abort::abort;
 use futures_util::FutureExt as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -32,7 +32,7 @@ pub async fn copy_bidirectional(
     let back = copy_one_direction(&mut from_other, &mut to_one);
     let copied = tokio::try_join!(there, back).map(drop);
     if copied.is_err() {
-        ResetFlag::abort((from_one, to_one, from_other, to_other));
+        abort((from_one, to_one, from_other, to_other));
     }
     copied
 }

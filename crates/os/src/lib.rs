@@ -7,6 +7,7 @@
 //! The Windows code follows the Win32 reference for each function. `docs/reference/systems.md`
 //! lists which parts have been run on which system.
 
+pub mod abort;
 pub mod disk;
 pub mod errno;
 pub mod machine;

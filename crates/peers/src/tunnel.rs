@@ -2,7 +2,8 @@
 //!
 //! Bytes to the pod are raw, and bytes from it are length-prefixed frames. The framing
 //! distinguishes three outcomes: the pod closed the connection, its service stopped before starting
-//! on the request, or the machine is gone.
+//! on the request, or the machine is gone. In the other direction, TLS tells a client that has
+//! closed the connection from one that was reset or lost.
 
 use std::io;
 use std::pin::Pin;
@@ -10,7 +11,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use coracle_network::copy::{copy_one_direction, grow};
+use coracle_os::abort::{abort, is_aborting};
 use coracle_runtime::{ByteStream, Drained};
+use futures_util::FutureExt as _;
+use tokio::task::coop::unconstrained;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
@@ -27,8 +31,17 @@ const DRAINED: u32 = u32::MAX;
 /// end marker.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// Runs the pod's side of a tunnel until both directions have closed.
-pub async fn forward(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) -> io::Result<()> {
+/// Runs the pod's side of a tunnel until both directions have closed. A failure resets the pod's
+/// connection, so that it does not take half a message for a whole one.
+pub async fn forward(peer: impl AsyncRead + AsyncWrite, mut pod: ByteStream) -> io::Result<()> {
+    let result = copy_both_ways(peer, &mut pod).await;
+    if result.is_err() {
+        abort(pod);
+    }
+    result
+}
+
+async fn copy_both_ways(peer: impl AsyncRead + AsyncWrite, pod: &mut ByteStream) -> io::Result<()> {
     let (mut from_peer, mut to_peer) = tokio::io::split(peer);
     let (mut from_pod, mut to_pod) = tokio::io::split(pod.compat());
     let mut inward = std::pin::pin!(async {
@@ -77,7 +90,7 @@ pub async fn forward(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) -> io::
 
 /// The dialing side of the connection.
 #[derive(Debug)]
-pub(super) struct Tunnel<S> {
+pub(super) struct Tunnel<S: AsyncWrite + Unpin> {
     stream: S,
     head: [u8; HEAD],
     step: Step,
@@ -94,7 +107,7 @@ enum Step {
     Drained,
 }
 
-impl<S> Tunnel<S> {
+impl<S: AsyncWrite + Unpin> Tunnel<S> {
     pub(super) fn new(stream: S) -> Self {
         Self {
             stream,
@@ -104,7 +117,18 @@ impl<S> Tunnel<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Tunnel<S> {
+/// Dropping a connection closes it, as with TCP. If that would have to wait, the last bytes may be
+/// lost, and the pod sees a reset.
+impl<S: AsyncWrite + Unpin> Drop for Tunnel<S> {
+    fn drop(&mut self) {
+        if !is_aborting() {
+            // tokio would otherwise make a busy task wait, although the socket has room.
+            let _ = unconstrained(self.stream.shutdown()).now_or_never();
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> futures_io::AsyncRead for Tunnel<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

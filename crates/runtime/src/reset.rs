@@ -1,6 +1,5 @@
 //! Lets an end of an in-memory connection tell a reset from a close.
 
-use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,11 +9,6 @@ use std::task::{Context, Poll, Waker, ready};
 use futures_io::{AsyncRead, AsyncWrite};
 
 use crate::ByteStream;
-
-thread_local! {
-    /// Whether this thread is in [`ResetFlag::abort`].
-    static IS_ABORTING: Cell<bool> = const { Cell::new(false) };
-}
 
 /// Says whether a connection was reset. Clones share the flag.
 ///
@@ -38,34 +32,32 @@ impl ResetFlag {
     }
 
     /// Wraps both ends of a connection. As with TCP, an end that was not closed for writing resets
-    /// the other if it is dropped with unread bytes, or [aborted](Self::abort).
-    pub fn link(one: ByteStream, other: ByteStream) -> [ByteStream; 2] {
+    /// the other if it is dropped with unread bytes, or while `is_aborting` returns true.
+    pub fn link(one: ByteStream, other: ByteStream, is_aborting: fn() -> bool) -> [ByteStream; 2] {
         let end = |stream, flag: &Self, peer: &Self| -> ByteStream {
             Box::pin(Resettable {
                 stream,
                 flag: flag.clone(),
-                peer: Some(peer.clone()),
+                peer: Some(Peer { flag: peer.clone(), is_aborting }),
             })
         };
         let first = Self::default();
         let second = Self::default();
         [end(one, &first, &second), end(other, &second, &first)]
     }
+}
 
-    /// Drops a value, and resets the [linked](Self::link) connections inside it. Streams have no
-    /// method for this, so it could not pass through their adapters in any other way.
-    pub fn abort<T>(streams: T) {
-        let was_aborting = IS_ABORTING.replace(true);
-        drop(streams);
-        IS_ABORTING.set(was_aborting);
-    }
+/// What an end needs to reset the other.
+struct Peer {
+    flag: ResetFlag,
+    is_aborting: fn() -> bool,
 }
 
 struct Resettable {
     stream: ByteStream,
     flag: ResetFlag,
-    /// The flag of the other end, until this one is closed for writing.
-    peer: Option<ResetFlag>,
+    /// The other end, until this one is closed for writing.
+    peer: Option<Peer>,
 }
 
 impl Drop for Resettable {
@@ -73,8 +65,8 @@ impl Drop for Resettable {
         let Some(peer) = &self.peer else { return };
         let mut cx = Context::from_waker(Waker::noop());
         let unread = self.stream.as_mut().poll_read(&mut cx, &mut [0]);
-        if IS_ABORTING.get() || matches!(unread, Poll::Ready(Ok(1))) {
-            peer.set();
+        if (peer.is_aborting)() || matches!(unread, Poll::Ready(Ok(1))) {
+            peer.flag.set();
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Compares one program's sockets on the virtual network with the same program on the machine's
 //! loopback, under wasmtime's own WASI. Also takes each version of WASI to the limit of sockets.
 
-use coracle_runtime::{ByteStream, ContainerId, ResetFlag};
+use coracle_runtime::{ByteStream, ContainerId};
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _};
 use wasmtime::component::{Component, Linker, ResourceTable};
@@ -177,6 +177,6 @@ fn a_guest_reads_an_error_if_its_client_is_aborted() {
     let world = World::new();
     let id = launch(&world, GREETING_MODULE.as_bytes(), &[]);
     world.wait_for_output(&id);
-    ResetFlag::abort(world.open(7000).unwrap());
+    coracle_os::abort::abort(world.open(7000).unwrap());
     assert_eq!(world.exit(&id).code, ECONNRESET);
 }

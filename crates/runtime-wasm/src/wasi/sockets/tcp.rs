@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use coracle_os::abort::is_aborting;
 use coracle_runtime::{ByteStream, Destination, OpenError, ResetFlag};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
@@ -82,7 +83,7 @@ impl AcceptQueue {
             let [client, stream] = match reset {
                 // A network with faults decides about resets itself.
                 Some(reset) => [client, reset.apply_to(server)],
-                None => ResetFlag::link(client, server),
+                None => ResetFlag::link(client, server, is_aborting),
             };
             place.send(PendingConnection {
                 stream,
