@@ -47,10 +47,10 @@ pub struct RuntimeInfo {
 }
 
 impl RuntimeInfo {
-    /// Describes wasmtime, whose only optional features are stdin and a terminal.
+    /// Describes wasmtime, whose only optional features are stdin, a terminal and fuel.
     pub fn wasm() -> Self {
         let handlers = Some(["wasm", "wasmtime"].map(str::to_owned).into());
-        let features = BTreeSet::from([RuntimeFeature::Input, RuntimeFeature::Terminal]);
+        let features = BTreeSet::from([RuntimeFeature::Input, RuntimeFeature::Terminal, RuntimeFeature::Fuel]);
         Self {
             scheme: "wasmtime".into(),
             features,

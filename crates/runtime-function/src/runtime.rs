@@ -403,11 +403,6 @@ impl FunctionRuntime {
     ) -> Result<(), ContainerError> {
         let pod = pod.filter(|_| self.function(&spec.image).is_some());
         let pod = pod.ok_or_else(|| ContainerError::Create(MIXED.into()))?;
-        if spec.limits.fuel.is_some() || spec.limits.fuel_per_second.is_some() {
-            let reason =
-                "a limit of fuel applies only to WebAssembly, and this image is a function";
-            return Err(ContainerError::Create(reason.into()));
-        }
         spec.working_dir = working_dir(&spec, "");
         let failed = |error: CommandError| ContainerError::Create(error.to_string());
         let dir = self.dir(&spec.id.pod).map_err(failed)?;

@@ -28,6 +28,7 @@
 //! | `hostname`, `hostnameOverride`, `subdomain`, `setHostnameAsFQDN`, `hostAliases` | honored in the sandbox and in the node driver's name resolution |
 //! | `lifecycle.stopSignal` | `SIGTERM` is satisfied, and other signals are rejected: [`RuntimeFeature::StopSignals`] |
 //! | a container's `restartPolicy` and `restartPolicyRules` | honored |
+//! | limits of fuel | rejected: [`RuntimeFeature::Fuel`], which only WebAssembly has |
 //! | pod-level `resources` | honored: [`coracle_runtime::SharedLimits`] |
 //! | `resourceClaims` | rejected: [`RuntimeFeature::ResourceClaims`] |
 //! | `runtimeClassName` | honored: sandbox creation fails if the node does not have the handler |
@@ -73,6 +74,8 @@ pub enum RuntimeFeature {
     StopSignals,
     /// Dynamically allocated devices.
     ResourceClaims,
+    /// Limits on the number of instructions.
+    Fuel,
     /// Windows containers.
     Windows,
 }
@@ -102,7 +105,7 @@ impl RuntimeFeature {
     pub fn all() -> BTreeSet<Self> {
         Self::of_linux()
             .into_iter()
-            .chain([Self::BlockDevices, Self::ResourceClaims, Self::Windows])
+            .chain([Self::BlockDevices, Self::ResourceClaims, Self::Fuel, Self::Windows])
             .collect_set()
     }
 }
@@ -133,6 +136,7 @@ const NO_PROFILES: &str = "its containers make no system calls for a security pr
 const NO_WINDOWS: &str = "it runs no Windows containers";
 const NO_INPUT: &str = "its containers have no standard input to attach to";
 const NO_TERMINAL: &str = "its containers have no terminal";
+const NO_FUEL: &str = "a limit of fuel applies only to WebAssembly";
 const NO_RESOLVER: &str = "its containers have no configurable DNS resolver";
 
 /// The rules for a pod's fields.
@@ -296,6 +300,8 @@ const CONTAINER_RULES: &[Rule] = &[
         RuntimeFeature::StopSignals,
         "its containers do not receive signals",
     ),
+    rule("resources.limits.coracle.dev/fuel", is_set, RuntimeFeature::Fuel, NO_FUEL),
+    rule("resources.limits.coracle.dev/fuel-per-second", is_set, RuntimeFeature::Fuel, NO_FUEL),
 ];
 
 const fn rule(
@@ -362,6 +368,8 @@ fn check_rules(
 fn find(value: &Value, path: &str, applies: fn(&Value) -> bool) -> Option<String> {
     let (first, rest) = path
         .split_once('.')
+        // The name of a resource has a dot in its domain.
+        .filter(|_| value.get(path).is_none())
         .map_or((path, None), |(first, rest)| (first, Some(rest)));
     let below = |value: &Value| match rest {
         Some(rest) => find(value, rest, applies).map(|path| format!(".{path}")),
@@ -436,6 +444,7 @@ fn is_capability(value: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use coracle_api::workload::pod::{FUEL, FUEL_PER_SECOND};
     use serde_json::json;
 
     use super::*;
@@ -464,6 +473,15 @@ mod tests {
             "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
             "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]}}});
         check_one(pod, container, Ok(()));
+    }
+
+    #[test]
+    fn a_linux_container_cannot_have_fuel() {
+        for name in [FUEL, FUEL_PER_SECOND] {
+            let spec = json!({"containers": [{"name": "c", "resources": {"limits": {name: "5"}}}]});
+            let error = check(&spec, "containers", "c", &RuntimeFeature::of_linux()).unwrap_err();
+            assert_eq!(error.path, format!("spec.containers[0].resources.limits.{name}"));
+        }
     }
 
     #[test]
