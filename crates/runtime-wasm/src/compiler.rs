@@ -79,7 +79,7 @@ use crate::http::application::{ApplicationFormat, adapted, routes};
 use crate::memory::{NodeMemory, Reservation};
 use crate::options::{Placement, WasmOptions};
 use crate::wasi::interface::Interfaces;
-use crate::wasi::offers;
+use crate::wasi::{clock, offers};
 use crate::wasi::offers::Calls;
 
 /// The code size, in bytes, at which an image counts as large. Cranelift needs about a second of
@@ -709,7 +709,7 @@ impl Compiler {
         supervisor: &Supervisor,
     ) -> Result<Arc<Code>, CompileError> {
         let compiled = self.optimize(&program.job, niceness, supervisor)?;
-        let code = Code::link(Arc::clone(&program.job.flavor), &compiled)?;
+        let code = Code::link(&program.job, Arc::clone(&program.job.flavor), &compiled)?;
         Ok(self.unloader.replace(program, code))
     }
 
@@ -759,6 +759,7 @@ impl Compiler {
                 footprint,
                 has_cached_functions,
                 blocked_tasks,
+clock_floor: clock::floor_of(&bytes),
                 has_gc_heap: has_gc_heap(&bytes),
                 has_line_numbers: has_line_numbers(&bytes),
                 imports,

@@ -198,6 +198,30 @@ const TIMING: &str = r#"(component
     (func (export "quote") (param "count" u32) (result u32) (canon lift (core func $i "f"))))"#;
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_monotonic_clock_continues_from_a_snapshot_that_is_ahead_of_the_system() {
+    const PAUSE: Duration = Duration::from_millis(300);
+    // The section sets the initialization's clock to the year 2116. An earlier instant traps.
+    let ahead = r#"(@custom "coracle:clock" "\00\00\00\00\00\00\00\40") (core func $now"#;
+    let check = "(if (i64.lt_u (call $now) (i64.const 0x4000000000000000)) (then unreachable))";
+    let component = TIMING
+        .replace("(core func $now", ahead)
+        .replace("(i32.wrap_i64", &format!("{check} (i32.wrap_i64"));
+    let cluster = host().start().await.unwrap();
+    let builder = pricing(&cluster, component).initialize("", async |p, store| {
+        tokio::time::sleep(PAUSE).await;
+        p.call_quote(store, 0).await.map(drop)
+    });
+    let plugin = builder.deploy().await.unwrap();
+
+    let first = quote(&plugin, 0).await.unwrap().cast_signed();
+    assert!(first >= 0, "{first} ms");
+    tokio::time::sleep(PAUSE).await;
+    let second = quote(&plugin, 0).await.unwrap().cast_signed();
+    assert!(second >= first + PAUSE.as_millis() as i32, "{second} ms");
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_monotonic_clock_continues_in_later_instances_and_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let start = async || host().data_dir(directory.path()).start().await.unwrap();

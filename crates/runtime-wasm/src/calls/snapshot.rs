@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use coracle_runtime::budget::{Exhausted, Loan};
@@ -27,6 +28,7 @@ use self::handles::Handles;
 use crate::calls::job::{CallStore, Job};
 use crate::compiler::binary::has_python;
 use crate::container::guest::Guest;
+use crate::wasi::clock;
 
 /// The interface in which Wizer exports the accessors.
 const ACCESSORS: &str = "wasmtime:wizer/access";
@@ -61,6 +63,8 @@ pub struct InitializedState {
     /// The bits of each value.
     globals: BTreeMap<String, u64>,
     handles: Handles,
+    /// The last instant that the guest has read, or 0.
+    last_instant: u64,
     /// Whether Wizer has asked for a result that is missing. Its trait cannot return an error.
     is_incomplete: bool,
 }
@@ -131,7 +135,8 @@ impl Instrumented {
         let state = self.read_state(store, instance).await;
         let state =
             state.context("while saving the memory, which must be able to grow by one page")?;
-        Ok(InitializedState { handles, ..state })
+        let last_instant = store.data().last_instant.load(Ordering::Relaxed);
+Ok(InitializedState { handles, last_instant, ..state })
     }
 
     async fn read_state(
@@ -186,6 +191,9 @@ impl Instrumented {
         let mut rewritten = rewritten.expect("reading the copy never waits")?;
         ensure!(!state.is_incomplete, "the component lacks an accessor");
         state.handles.add_start_function(&mut rewritten)?;
+        if state.last_instant > 0 {
+clock::add_floor(&mut rewritten, state.last_instant);
+}
         // The memory has whatever the guest has read.
         coracle_images::mark_as_secret(&mut rewritten);
         Ok(rewritten.into())

@@ -30,6 +30,7 @@ pub(super) struct Job {
     pub(super) has_cached_functions: bool,
     /// How many tasks of one instance can be blocked at once.
     pub(super) blocked_tasks: u32,
+    pub(super) clock_floor: u64,
     pub(super) has_gc_heap: bool,
     pub(super) has_line_numbers: bool,
     pub(super) imports: Vec<String>,

@@ -58,7 +58,7 @@ impl Program {
     ) -> Result<Arc<Self>, CompileError> {
         let handles_termination = matches!(compiled, Compiled::Component(component)
             if imports_function(&flavor.engine, component, "coracle:pod/lifecycle@", "termination"));
-        let code = Arc::new(Code::link(Arc::clone(flavor), compiled)?);
+        let code = Arc::new(Code::link(job, Arc::clone(flavor), compiled)?);
         Ok(Arc::new(Self {
             code: RwLock::new(Some(Arc::clone(&code))),
             code_address: AtomicUsize::new(Arc::as_ptr(&code).addr()),
@@ -174,6 +174,8 @@ pub(crate) struct Code {
     pub(crate) linked: Result<Linked, LinkError>,
     /// The functions of a library.
     pub(crate) exports: Option<Arc<Exports>>,
+    /// The earliest instant at which the monotonic clock of an instance may start.
+    pub(crate) clock_floor: u64,
     /// The size of the machine code and its data, in bytes.
     pub(super) size: usize,
     #[cfg(feature = "diagnostics")]
@@ -191,7 +193,7 @@ impl fmt::Debug for Code {
 
 impl Code {
     /// Fails if the image exports nothing to run.
-    pub(crate) fn link(flavor: Arc<Flavor>, compiled: &Compiled) -> Result<Self, CompileError> {
+    pub(super) fn link(job: &Job, flavor: Arc<Flavor>, compiled: &Compiled) -> Result<Self, CompileError> {
         let mut missing = Vec::new();
         let linked = match compiled {
             Compiled::Module(module) => link_module(&flavor, module, &mut missing)?,
@@ -205,6 +207,7 @@ impl Code {
             flavor,
             linked,
             exports,
+clock_floor: job.clock_floor,
             size: compiled.addresses().len(),
             #[cfg(feature = "diagnostics")]
             compiled: compiled.clone(),

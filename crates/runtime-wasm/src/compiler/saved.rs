@@ -14,6 +14,7 @@ use wasmtime::component::Component;
 
 use super::engine::Flavor;
 use super::error::CompileError;
+use super::job::Job;
 use super::machine_code::{self, MachineCode, SUFFIX};
 use super::program::Code;
 
@@ -66,7 +67,8 @@ impl SavedCode {
     }
 
     /// Verifies, loads and links the code.
-    pub(super) fn load(&self, sealer: Option<&Sealer>) -> Result<Code, CompileError> {
+    pub(super) fn load(&self, job: &Job) -> Result<Code, CompileError> {
+let sealer = job.sealer.as_ref();
         let engine = &self.flavor.engine;
         let compiled = match &self.form {
             Form::Link => machine_code::load_file(engine, &self.path, sealer)?,
@@ -77,6 +79,6 @@ impl SavedCode {
                 code.ok_or(CompileError::CorruptCode)?.load(engine)?
             }
         };
-        Code::link(Arc::clone(&self.flavor), &compiled)
+        Code::link(job, Arc::clone(&self.flavor), &compiled)
     }
 }

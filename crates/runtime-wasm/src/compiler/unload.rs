@@ -143,7 +143,7 @@ impl Unloader {
                 return Ok(code);
             }
             let saved = saved.as_ref().expect("only saved code is unloaded");
-            let loaded = saved.load(program.job.sealer.as_ref());
+            let loaded = saved.load(&program.job);
             loaded.map(|code| this.install(&program, code))
         });
         reloaded.await.map_err(CompileError::Task)?

@@ -6,6 +6,7 @@ use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
 use coracle_sandbox::replicated::LockHolder;
@@ -125,6 +126,8 @@ pub struct PodGuest {
     /// The WASI 0.1 context, which wraps the WASI 0.2 context.
     pub(crate) wasi: WasiP1Ctx,
     pub(crate) streams: StandardStreams,
+    /// The last instant that the guest has read from the system's monotonic clock, or 0.
+    pub(crate) last_instant: Arc<AtomicU64>,
     http: WasiHttpCtx,
     pub(crate) wasi_env: Arc<WasiEnvironment>,
     pub(crate) network: GuestNetwork,

@@ -90,6 +90,8 @@ pub(crate) struct Account {
     trap_reported_at: Mutex<Option<Instant>>,
     /// Whether a trap in the guest's own code is among those counted.
     pub(crate) has_own_trap: AtomicBool,
+    /// How far the guests' monotonic clocks are ahead of the system's time, in nanoseconds.
+    pub(crate) clock_lead: AtomicU64,
 }
 
 impl Account {
@@ -132,6 +134,7 @@ impl Account {
             traps: AtomicU64::default(),
             trap_reported_at: Mutex::default(),
             has_own_trap: AtomicBool::new(false),
+clock_lead: AtomicU64::new(0),
         };
         account.set_cpu(limits, now);
         account

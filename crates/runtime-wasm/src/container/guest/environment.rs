@@ -77,10 +77,8 @@ impl Environment {
         streams: &StandardStreams,
         files: &OpenFiles,
         lock_holder: Option<&Arc<LockHolder>>,
-        account: &Account,
-        shared: &Shared,
+        mut builder: WasiCtxBuilder,
     ) -> wasmtime::Result<(WasiP1Ctx, ModuleFiles)> {
-        let mut builder: WasiCtxBuilder = WasiCtx::builder();
         match &self.stdio {
             Stdio::Log | Stdio::Open(_) => {
                 streams.configure(&mut builder, &self.platform.log);
@@ -106,11 +104,6 @@ impl Environment {
             .allow_tcp(false)
             .allow_udp(false)
             .allow_ip_name_lookup(false);
-        if let Some(inline) = &shared.inline {
-            inline.configure(&mut builder, account.virtual_pod.clone());
-        } else {
-            builder.monotonic_clock(MonotonicClock::start());
-        }
         let (mut wasi, module_files) = if code.is_module() {
             self.wasi_env.configure(builder, files, lock_holder)?
         } else {
@@ -146,14 +139,22 @@ impl Environment {
             let log = self.platform.log.clone();
             Arc::new(LockHolder::new(move |line| log.line(line)))
         });
+        let mut builder = WasiCtx::builder();
+        let last_instant = Arc::default();
+        if let Some(inline) = &shared.inline {
+            inline.configure(&mut builder, account.virtual_pod.clone());
+        } else {
+            let last_reading = Arc::clone(&last_instant);
+            let clock = MonotonicClock::start(code.clock_floor, &account.clock_lead, last_reading);
+            builder.monotonic_clock(clock);
+        }
         let streams = StandardStreams::default();
         let (wasi, module_files) = self.context(
             code,
             &streams,
             &network.pod.files,
             lock_holder.as_ref(),
-            account,
-            shared,
+ builder,
         )?;
         let states = self.states.as_ref().map(|states| {
             states
@@ -164,6 +165,7 @@ impl Environment {
             states: states.transpose()?,
             wasi,
             streams,
+last_instant,
             http: WasiHttpCtx::new(),
             wasi_env: Arc::clone(&self.wasi_env),
             network,
