@@ -358,12 +358,6 @@ impl Compiler {
         self.run(admission, compile).await
     }
 
-    /// Returns whether so many libraries have instances that their code may use up the process's
-    /// file descriptors.
-    pub(crate) fn has_too_many_in_use(&self) -> bool {
-        self.unloader.has_too_many_in_use()
-    }
-
     /// Returns the task that unloads idle libraries. It runs until it is dropped.
     pub(crate) fn unload_idle(&self) -> impl Future<Output = ()> + Send + use<> {
         Arc::clone(&self.unloader).run()

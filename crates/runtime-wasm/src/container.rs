@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use coracle_os::task::spawn_blocking;
 use coracle_os::watch;
-use coracle_runtime::budget::Guard;
+use coracle_runtime::budget::{Exhausted, Guard};
 use coracle_runtime::{
     ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, RuntimeEvent, Terminal as TerminalSpec,
 };
@@ -206,6 +206,20 @@ impl Container {
         components
             .map(|component| component.weight())
             .fold(own, u32::max)
+    }
+
+    /// Charges the namespace for the file descriptors of the container's code.
+    pub(crate) fn charge_code(&self, shared: &Shared) -> Result<Vec<Arc<Guard>>, Exhausted> {
+        // Under virtual time, the other clusters of the process must not decide whether a pod runs.
+        if shared.inline.is_some() {
+            return Ok(Vec::new());
+        }
+        let components = self.application.iter().flat_map(|parts| &parts.components);
+        components
+            .filter_map(|component| component.current_program())
+            .chain(self.current_program())
+            .map(|program| program.charge_descriptors(self.account.memory.owner()))
+            .collect()
     }
 
     fn current_program(&self) -> Option<&Arc<Program>> {
@@ -452,11 +466,15 @@ pub(crate) async fn run(
     // Boxed, so that a task does not reserve space for the future of another kind of program.
     let mut exit = match &container.library {
         Some(library) => Box::pin(library::serve(shared, container, library)).await,
-        None if container.application.is_some() => {
-            drop(permit);
-            Box::pin(service::serve(shared, container)).await
-        }
-        None => Box::pin(command_or_service(shared, container, permit)).await,
+        // Unlike a library's, this code stays loaded without an instance.
+        None => match container.charge_code(shared) {
+            Ok(_descriptors) if container.application.is_some() => {
+                drop(permit);
+                Box::pin(service::serve(shared, container)).await
+            }
+            Ok(_descriptors) => Box::pin(command_or_service(shared, container, permit)).await,
+            Err(shortage) => exit::failed(&shortage.to_string()),
+        },
     };
     // The log must be complete when the exit is reported.
     let pending_log = container.account.observer.pending_log.lock().take();

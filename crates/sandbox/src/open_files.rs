@@ -1,6 +1,6 @@
 //! The budget of this process's file descriptors for pods and claims. It covers open files and
 //! directories, sockets that may leave the process, the clients of ports, SQLite's temporary files,
-//! and the copies of replicated volumes.
+//! loaded code, and the copies of replicated volumes.
 //!
 //! The limit applies to the whole process, so all of its runtimes share one budget. The remaining
 //! descriptors are reserved for API connections, the log and Service ports.
@@ -22,6 +22,8 @@ use parking_lot::Mutex;
 const RESERVED_MAX: usize = 8_192;
 /// The number of descriptors that any pod can get, as long as its namespace has some left.
 const POD_SHARE_MIN: usize = 16;
+/// A namespace has descriptors to spare while it may take more than the budget divided by this.
+const SPARE_DIVISOR: u64 = 4;
 /// The maximum number of descriptors that must remain free for a new pod to be admitted.
 #[cfg(unix)]
 const HEADROOM_MAX: usize = 1_024;
@@ -67,8 +69,20 @@ impl Ledger for Descriptors {
 
 /// Takes descriptors for something other than a guest, such as the copy of a claim.
 pub fn take(owner: &Owner, count: u64) -> Result<Guard, Exhausted> {
-    forget_closed(&mut FILES.lock());
-    budget().try_take(owner, count)
+    budget().try_take(owner, count).or_else(|_| {
+        forget_closed(&mut FILES.lock());
+        budget().try_take(owner, count)
+    })
+}
+
+/// Returns whether an owner's namespace can afford descriptors that it holds only to save time.
+pub fn can_spare(owner: &Owner) -> bool {
+    let budget = budget();
+    let has_enough = || budget.available(owner) > budget.limit() / SPARE_DIVISOR;
+    has_enough() || {
+        forget_closed(&mut FILES.lock());
+        has_enough()
+    }
 }
 
 /// Returns the budget, after adapting it to the process's limit, which may change at any time.

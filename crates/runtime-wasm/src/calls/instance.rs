@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_runtime::budget::{Exhausted, Guard};
 use tokio::sync::Mutex;
 use wasmtime::component::Instance;
 use wasmtime::{AsContextMut as _, Store};
@@ -16,7 +17,13 @@ use crate::container::guest::{
 use crate::cpu::meter::Meter;
 use crate::cpu::slices;
 use crate::memory::permits::Permit;
+use crate::open_files;
 use crate::shared::Shared;
+
+/// The namespace has no file descriptors left for a library's code.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; start the node with a higher limit (ulimit -n)")]
+pub(super) struct NoDescriptors(Exhausted);
 
 /// A store that a call's closure can borrow for `'static`.
 struct SharedStore(Arc<Mutex<Store<Guest>>>);
@@ -39,12 +46,13 @@ pub(super) struct LiveInstance {
     pub(super) first_bytes: u64,
     /// The bytes of memory that the instance held after its last call.
     pub(super) held_bytes: u64,
-    /// Whether the node could afford to keep the code loaded when the instance was created.
+    /// Whether the namespace could afford to keep the code loaded when the instance was created.
     pub(super) may_stay: bool,
     /// Whether the node or another call needed the instance's memory after its last call.
     pub(super) is_needed: bool,
     /// An instance asks for its directories only once, but each later call may block on a file.
     has_files: bool,
+    _descriptors: Vec<Arc<Guard>>,
     _permit: Permit,
 }
 
@@ -143,6 +151,7 @@ async fn instantiate(
     let (Ok(Linked::Library(pre)), Some(library)) = (&code.linked, &container.library) else {
         wasmtime::bail!("the program is not a library")
     };
+    let descriptors = container.charge_code(&shared).map_err(NoDescriptors)?;
     let shared_store = SharedStore(Arc::new(Mutex::new(container.store(&code, &shared)?)));
     let mut store = shared_store.0.try_lock()?;
     store.data_mut().memory.instance.borrow_for_calls();
@@ -167,9 +176,10 @@ async fn instantiate(
         code,
         first_bytes,
         held_bytes: first_bytes,
-        may_stay: !shared.compiler.has_too_many_in_use(),
+        may_stay: shared.inline.is_some() || open_files::can_spare(container.account.memory.owner()),
         is_needed: false,
         has_files: slices::may_block(),
-        _permit: permit,
+        _descriptors: descriptors,
+_permit: permit,
     })
 }

@@ -17,14 +17,12 @@ use coracle_api::annotations::calls::{CallSettings, InstanceReuse};
 use coracle_images::Image;
 use coracle_os::watch;
 use coracle_runtime::Exit;
-use coracle_runtime::budget::Guard;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use wasmtime::{Trap, WasmBacktrace};
 
 use crate::calls::error::{CallError, CallErrorKind, InFunction};
-use crate::calls::instance::{LiveInstance, NewInstance, Start, Work};
+use crate::calls::instance::{LiveInstance, NewInstance, NoDescriptors, Start, Work};
 use crate::calls::pool::{CALLS_MAX, Capacity, Pool};
 use crate::calls::run::{self, Killed, TimeLimit, TimedOut};
 use crate::calls::stalls::Stalls;
@@ -38,7 +36,6 @@ use crate::memory::permits::{InstanceShortage, Instances};
 use crate::memory::{MemoryExceeded, NoMemoryForCall};
 use crate::observe::backtrace::{self, PanicMessage};
 use crate::observe::dwarf::Symbols;
-use crate::open_files;
 use crate::shared::Shared;
 use crate::wasi::missing;
 use crate::wasi::panics::Panicked;
@@ -84,8 +81,6 @@ pub(crate) struct Library {
     pub(super) is_called: Notify,
     /// Set at the start, because the weight of an instance depends on the program.
     instances: OnceLock<Instances>,
-    /// Counts the descriptors of the code that a shared instance keeps loaded.
-    descriptors: Mutex<Option<Guard>>,
     /// The number of the pool's slots. The container's memory limit is divided among them.
     slots: AtomicU64,
     /// How often the shared instance has been replaced.
@@ -111,7 +106,6 @@ impl Library {
             startup,
             is_called: Notify::new(),
             instances: OnceLock::new(),
-            descriptors: Mutex::default(),
             slots: AtomicU64::new(1),
             replacements: AtomicU64::new(0),
             fatal: watch::Sender::new(None),
@@ -252,6 +246,9 @@ impl Library {
         if error.is::<Killed>() {
             return CallError::unknown(Killed);
         }
+        if error.is::<NoDescriptors>() {
+            return CallError::new(CallErrorKind::Unavailable, error.to_string());
+        }
         let memory = match (MemoryExceeded::of(&error), self.settings.memory) {
             (Some(MemoryExceeded::Heap), Some(limit)) => Some(MemoryExceeded::Call { limit }),
             (cause, _) => cause,
@@ -368,7 +365,6 @@ pub(crate) async fn serve(
     // Waiting calls go to other pods. Running calls finish, time out or are killed.
     drop(accepting);
     library.pool.drain().await;
-    library.descriptors.lock().take();
     if *platform.termination.borrow() == TerminationRequest::Kill {
         exit = exit::killed();
     }
@@ -454,12 +450,7 @@ async fn first_instance(
     library: &Library,
 ) -> wasmtime::Result<Option<LiveInstance>> {
     let owner = container.account.memory.owner();
-    let weight = container.weight();
-    // Under virtual time, the other clusters of the process must not decide whether a pod starts.
-    if library.settings.reuse == InstanceReuse::Shared && shared.inline.is_none() {
-        *library.descriptors.lock() = Some(open_files::take(owner, weight.into())?);
-    }
-    let weighted = || Instances::new(&shared.instances, owner, weight);
+    let weighted = || Instances::new(&shared.instances, owner, container.weight());
     let instances = library.instances.get_or_init(weighted);
     let permit = timeout(PERMIT_WAIT, instances.acquire()).await;
     let permit = permit.map_err(|_| instances.shortage())?;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use coracle_images::Image;
 use coracle_os::task::spawn_blocking;
-use coracle_runtime::budget::{Loan, Owner};
+use coracle_runtime::budget::{Guard, Loan, Owner};
 use parking_lot::Mutex;
 
 use super::Compiler;
@@ -24,6 +24,7 @@ const COPIES: u64 = 3;
 pub(crate) struct Derived {
     pub(crate) program: Arc<Program>,
     _binary: Arc<Binary>,
+    _descriptors: Option<Arc<Guard>>,
     _loan: Loan,
 }
 
@@ -75,8 +76,11 @@ impl Compiler {
             size,
             ..origin.clone()
         };
+        let program = self.program(&image, metering, owner, |_| ()).await?;
+        let descriptors = (!self.is_inline).then(|| program.charge_descriptors(owner));
         Ok(Derived {
-            program: self.program(&image, metering, owner, |_| ()).await?,
+            program,
+            _descriptors: descriptors.transpose()?,
             _binary: binary,
             _loan: loan,
         })

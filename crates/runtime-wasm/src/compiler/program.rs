@@ -1,9 +1,11 @@
 //! A compiled image, linked with the interfaces that it imports.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use coracle_runtime::budget::{Exhausted, Guard, Owner};
 use parking_lot::{Mutex, RwLock};
 use wasmtime::component::Component;
 use wasmtime::component::types::ComponentItem;
@@ -17,6 +19,7 @@ use crate::compiler::error::{CompileError, LinkError};
 use crate::compiler::job::Job;
 use crate::compiler::saved::SavedCode;
 use crate::container::guest::Guest;
+use crate::open_files;
 use crate::wasi::missing;
 
 /// A compiled image. All its containers share it.
@@ -36,6 +39,8 @@ pub(crate) struct Program {
     /// Held while a call loads the code, so that other calls wait instead of loading it too.
     pub(super) loading: tokio::sync::Mutex<()>,
     pub(super) job: Job,
+    /// The charge of each namespace that keeps the code loaded.
+    descriptors: Mutex<BTreeMap<String, Weak<Guard>>>,
     /// How many ordinary instances one of the program's instances counts as, from 1 to 33. It is
     /// more than 1 with several memories, a memory and a garbage-collected heap, many tables,
     /// or concurrent calls into several nested components.
@@ -68,11 +73,27 @@ impl Program {
             saved: Mutex::default(),
             loading: tokio::sync::Mutex::default(),
             job: job.clone(),
+descriptors: Mutex::default(),
             weight: weight_of(compiled, job.has_gc_heap).max(stack_slots(job.blocked_tasks)),
             handles_termination,
             missing: code.missing.clone(),
             link_error: code.linked.as_ref().err().cloned(),
         }))
+    }
+
+    /// Charges a pod's namespace for the code's file descriptors, of which each memory may have
+    /// one. All users in a namespace share one charge, which may outlive the pod.
+    pub(crate) fn charge_descriptors(&self, pod: &Owner) -> Result<Arc<Guard>, Exhausted> {
+        let namespace: &str = &pod.name().namespace;
+        let mut charges = self.descriptors.lock();
+        if let Some(charge) = charges.get(namespace).and_then(Weak::upgrade) {
+            return Ok(charge);
+        }
+        let image = Owner::new("image", namespace, &self.job.digest);
+        let charge = Arc::new(open_files::take(&image, self.weight.into())?);
+        charges.retain(|_, charge| charge.strong_count() > 0);
+        charges.insert(namespace.to_owned(), Arc::downgrade(&charge));
+        Ok(charge)
     }
 
     /// The interfaces that the program imports.

@@ -8,7 +8,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -36,9 +35,6 @@ const BYTES_PER_IDLE_TIME: usize = 4 << 20;
 const IDLE_LOADED_MAX: usize = 512;
 /// Idle libraries may also hold at most one in this many of the process's file descriptors.
 const DESCRIPTOR_SHARE: usize = 8;
-/// While the libraries with instances hold more than one in this many file descriptors, no new
-/// instance is kept for later calls.
-const IN_USE_DESCRIPTOR_SHARE: usize = 4;
 /// The longest time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of newly loaded libraries that starts a sweep early.
@@ -57,9 +53,6 @@ pub(super) struct Unloader {
     store: Arc<CodeStore>,
     is_inline: bool,
     idle_loaded_max: usize,
-    in_use_max: usize,
-    /// Whether the last sweep found the libraries with instances beyond `in_use_max`.
-    has_too_many_in_use: AtomicBool,
     /// Limits concurrent loads, so that a burst of calls cannot outrun the sweeps.
     loads: Budget,
     /// The libraries that were loaded since the last sweep.
@@ -95,16 +88,10 @@ impl Unloader {
             store,
             is_inline: options.placement != Placement::Threads,
             idle_loaded_max: IDLE_LOADED_MAX.min(open_files::limit() / DESCRIPTOR_SHARE),
-            in_use_max: open_files::limit() / IN_USE_DESCRIPTOR_SHARE,
-            has_too_many_in_use: AtomicBool::new(false),
             loads: Budget::new(Resource::counted("load slots"), options.compiler_slots()),
             arrivals: Mutex::default(),
             has_arrival: Notify::new(),
         }
-    }
-
-    pub(super) fn has_too_many_in_use(&self) -> bool {
-        self.has_too_many_in_use.load(Ordering::Relaxed)
     }
 
     /// Starts watching a library whose code has just been loaded.
@@ -202,10 +189,6 @@ impl Unloader {
                 idle.push(library);
             }
         }
-
-        let is_too_many = total_weight(&loaded) > self.in_use_max;
-        self.has_too_many_in_use
-            .store(is_too_many, Ordering::Relaxed);
 
         idle.order_by_key(|library| library.used_at);
         let mut excess = total_weight(&idle).saturating_sub(self.idle_loaded_max);

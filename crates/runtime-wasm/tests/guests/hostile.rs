@@ -507,6 +507,7 @@ fn shared_libraries() {
     );
     let world = World::new();
     let failure_of = |name: &str| {
+        let library = library.replace("$m", &format!("${name}"));
         let started = world.launch(&library, |spec| {
             name.clone_into(&mut spec.id.container);
             let annotations = &mut spec.pod.annotations;
@@ -524,4 +525,45 @@ fn shared_libraries() {
     assert_eq!(failure_of("second"), None);
     let message = failure_of("third").unwrap();
     assert!(message.contains("file descriptors"), "{message}");
+}
+
+#[test]
+fn the_code_of_commands_counts_once_toward_the_descriptors_of_their_namespace() {
+    with_files(
+        128,
+        "the_code_of_commands_counts_once_toward_the_descriptors_of_their_namespace",
+        waiting_commands,
+    );
+}
+
+/// The namespace gets 48 descriptors, and each program may hold 20.
+fn waiting_commands() {
+    let world = World::new();
+    let launch = |name: &str, program: u8| {
+        let module = format!(
+            r#"(module
+                (import "wasi_snapshot_preview1" "fd_read" (func $read (param i32 i32 i32 i32) (result i32)))
+                (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
+                (memory (export "memory") 1) {}
+                (data (i32.const 0) "\08\00\00\00\02\00\00\00{program}\n")
+                (func (export "_start")
+                    (drop (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 16)))
+                    (drop (call $read (i32.const 0) (i32.const 0) (i32.const 1) (i32.const 16)))))"#,
+            "(memory 0)".repeat(19)
+        );
+        world.launch(&module, |spec| {
+            name.clone_into(&mut spec.id.container);
+            spec.terminal.stdin = name != "refused";
+        })
+    };
+    world.wait_for_output(&launch("first", 1));
+    world.wait_for_output(&launch("replica", 1));
+    let second = launch("second", 2);
+    world.wait_for_output(&second);
+    let message = world.exit(&launch("refused", 3)).message.unwrap();
+    assert!(message.contains("file descriptors"), "{message}");
+
+    world.send(RuntimeCommand::KillContainer(second.clone()));
+    world.exit(&second);
+    world.wait_for_output(&launch("third", 3));
 }

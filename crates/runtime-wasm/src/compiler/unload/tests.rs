@@ -57,7 +57,6 @@ impl Node {
         );
         let unloader = Arc::get_mut(&mut compiler.unloader).unwrap();
         unloader.idle_loaded_max = 2;
-        unloader.in_use_max = 1;
         tokio::spawn(compiler.unload_idle());
         Self {
             compiler: Arc::new(compiler),
@@ -170,20 +169,6 @@ async fn beyond_the_limit_the_least_recently_used_library_is_unloaded_early() {
     let new = node.library("new").await;
     sleep(SWEEP_INTERVAL).await;
     assert!(is_loaded(&used) && is_loaded(&new) && !is_loaded(&unused));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_sweep_reports_when_too_many_libraries_have_instances() {
-    let node = Node::new(IN_MEMORY);
-    let first = node.library("first").await;
-    let second = node.library("second").await;
-    let _kept = first.loaded_code().unwrap();
-    let dropped = second.loaded_code().unwrap();
-    sleep(A_WHILE).await;
-    assert!(node.compiler.has_too_many_in_use());
-    drop(dropped);
-    sleep(A_WHILE).await;
-    assert!(!node.compiler.has_too_many_in_use());
 }
 
 #[tokio::test(start_paused = true)]
