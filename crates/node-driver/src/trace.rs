@@ -38,6 +38,7 @@ pub struct Trace {
 ///
 /// It displays as `1.250s default/db-0/main: listening`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TraceEntry {
     /// The time on the cluster's clock since `ClusterBuilder::start` was called.
     pub time: Duration,
@@ -101,6 +102,18 @@ impl fmt::Display for Trace {
 }
 
 impl TraceEntry {
+    /// Creates an entry of the container `c` in the default namespace, for tests.
+    #[doc(hidden)]
+    pub fn of_pod(time: Duration, pod: &str, kind: TraceKind) -> Self {
+        Self {
+            time,
+            namespace: "default".to_owned(),
+            pod: pod.to_owned(),
+            container: "c".to_owned(),
+            kind,
+        }
+    }
+
     fn size(&self) -> usize {
         match &self.kind {
             TraceKind::Output(text) | TraceKind::Trapped(text) => ENTRY_BYTES + text.len(),

@@ -322,13 +322,7 @@ pub(crate) mod tests {
     }
 
     fn entry(millis: u64, pod: &str, kind: TraceKind) -> TraceEntry {
-        TraceEntry {
-            time: Duration::from_millis(millis),
-            namespace: "default".to_owned(),
-            pod: pod.to_owned(),
-            container: "c".to_owned(),
-            kind,
-        }
+TraceEntry::of_pod(Duration::from_millis(millis), pod, kind)
     }
 
     pub(crate) fn output(millis: u64, pod: &str, text: &str) -> TraceEntry {

@@ -83,7 +83,7 @@ impl Reply {
             Self::Signature(_) => failed(CallError::unknown(
                 "the pod's member sent an unexpected reply",
             )),
-            Self::Returned(value, usage) => Attempt::Ended(Ok(Metered { value, usage })),
+            Self::Returned(value, usage) => Attempt::Ended(Ok(Metered::new(value, usage))),
             Self::Failed(error) => failed(error),
             Self::Refused(refusal) => Attempt::Refused((), refusal),
         }
@@ -365,10 +365,7 @@ mod tests {
     }
 
     fn returned() -> Outcome {
-        Attempt::Ended(Ok(Metered {
-            value: Some(Value::U32(5)),
-            usage: some_usage(),
-        }))
+        Attempt::Ended(Ok(Metered::new(Some(Value::U32(5)), some_usage())))
     }
 
     fn trapped() -> Outcome {

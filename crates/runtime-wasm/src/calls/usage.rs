@@ -45,6 +45,7 @@ impl CallUsage {
 
 /// The result of a successful call, together with what the call has used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Metered<R> {
     /// What the call returned.
     pub value: R,
@@ -53,6 +54,9 @@ pub struct Metered<R> {
 }
 
 impl<R> Metered<R> {
+#[doc(hidden)]
+pub fn new(value: R, usage: CallUsage) -> Self { Self { value, usage } }
+
     /// Transforms the value, and keeps the usage.
     pub fn map<T>(self, transform: impl FnOnce(R) -> T) -> Metered<T> {
         Metered {
