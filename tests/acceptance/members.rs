@@ -175,8 +175,8 @@ async fn a_cluster_survives_the_loss_of_any_member_and_takes_it_back() {
 async fn without_a_majority_nothing_is_written_and_nothing_stale_is_read() {
     let cluster = three().start().await.unwrap();
     succeeded(&cluster.request(create("before")).await);
-    cluster.member(2).stop().await;
-    cluster.member(3).stop().await;
+    cluster.member(2).stop().await.unwrap();
+    cluster.member(3).stop().await.unwrap();
     let asked = cluster.member(1).request(read("before")).await.unwrap();
     assert_eq!(
         asked.status, 504,
@@ -317,7 +317,7 @@ async fn a_stopping_leader_transfers_leadership_without_downtime() {
         .await
         .unwrap();
     let leader = cluster.leader().unwrap();
-    cluster.member(leader).stop().await;
+    cluster.member(leader).stop().await.unwrap();
     // An election timeout takes at least three times as long.
     eventually(
         "another member becomes the leader",
@@ -352,7 +352,7 @@ async fn a_starting_member_holds_no_lock_while_it_waits() {
     }
     let cluster = three().start().await.unwrap();
     let member = cluster.member(follower(&cluster));
-    unlocked(member.stop()).await;
+    unlocked(member.stop()).await.unwrap();
     unlocked(member.start()).await.unwrap();
     assert!(member.is_running());
     cluster.shutdown().await.unwrap();

@@ -141,7 +141,7 @@ async fn three_members_with_one_lagging(data: &Path, node_of_notes: &str) -> Clu
     start_notes(&cluster, node_of_notes).await;
     create(&cluster, "everywhere").await;
     cluster.member(1).lead().await.unwrap();
-    cluster.member(3).stop().await;
+    cluster.member(3).stop().await.unwrap();
     create(&cluster, "without-3").await;
     cluster
 }

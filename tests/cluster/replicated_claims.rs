@@ -178,14 +178,13 @@ async fn a_claim_is_revived_on_the_node_that_a_recovery_has_renamed() {
     cluster.shutdown().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
-async fn a_shutdown_fails_if_a_pods_last_changes_reach_no_majority() {
+/// Starts a pod that writes when it terminates, and kills the members without it. Also returns the
+/// remaining member.
+async fn writer_without_majority(directory: &tempfile::TempDir) -> (Cluster, u64) {
     let saver = async |context: Context| {
         context.termination().await;
         context.write("/data/notes", "last").await
     };
-    let directory = tempfile::tempdir().unwrap();
     let builder = Cluster::builder().name("node").members(3);
     let builder = builder.data_dir(directory.path().join("data"));
     let cluster = builder.function(IMAGE, saver).start().await.unwrap();
@@ -198,7 +197,24 @@ async fn a_shutdown_fails_if_a_pods_last_changes_reach_no_majority() {
     for other in (1..=3).filter(|member| *member != writer) {
         cluster.member(other).kill();
     }
+    (cluster, writer)
+}
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn a_members_stop_fails_if_a_pods_last_changes_reach_no_majority() {
+    let directory = tempfile::tempdir().unwrap();
+    let (cluster, writer) = writer_without_majority(&directory).await;
+    let error = cluster.member(writer).stop().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unsaved);
+    assert!(error.to_string().contains("default/data"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn a_shutdown_fails_if_a_pods_last_changes_reach_no_majority() {
+    let directory = tempfile::tempdir().unwrap();
+    let (cluster, _) = writer_without_majority(&directory).await;
     for handle in [cluster.clone(), cluster] {
         let error = handle.shutdown().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unsaved);

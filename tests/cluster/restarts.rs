@@ -161,7 +161,7 @@ async fn a_wait_and_an_apply_say_that_a_status_is_from_before_the_restart_of_a_m
     let policy = refuse("", "pods/status");
     cluster.apply(&policy).await.unwrap();
     for id in cluster.members() {
-        cluster.member(id).stop().await;
+        cluster.member(id).stop().await.unwrap();
         cluster.member(id).start().await.unwrap();
     }
 
@@ -276,7 +276,7 @@ async fn a_join_returns_once_the_new_node_accepts_pods() {
 #[tokio::test(start_paused = true)]
 async fn a_member_that_was_unreachable_returns_once_its_node_accepts_pods() {
     let cluster = virtual_host().members(3).start().await.unwrap();
-    cluster.member(3).stop().await;
+    cluster.member(3).stop().await.unwrap();
     let is_tainted = Condition::when(|node: &Value| node["spec"]["taints"].is_array());
     let node = "node/coracle-3";
     cluster.wait_for(node, is_tainted, TIMEOUT).await.unwrap();

@@ -50,7 +50,7 @@ async fn a_member_in_memory_catches_up_from_a_snapshot() {
         .await
         .unwrap();
     let follower = (1..=3).find(|id| !cluster.member(*id).is_leader()).unwrap();
-    cluster.member(follower).stop().await;
+    cluster.member(follower).stop().await.unwrap();
     fill(&cluster).await;
     tokio::time::sleep(TIMEOUT).await;
     cluster.member(follower).start().await.unwrap();

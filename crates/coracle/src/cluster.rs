@@ -141,7 +141,7 @@ impl Cluster {
     ///     .members(3)
     ///     .start()
     ///     .await?;
-    /// cluster.member(3).stop().await;
+    /// cluster.member(3).stop().await?;
     /// assert!(!cluster.member(3).is_running());
     /// # Ok(()) }
     /// ```
@@ -708,8 +708,13 @@ impl ClusterMember<'_> {
 
     /// Stops the member and waits until everything is written. A leader first tries to transfer its
     /// leadership. Does nothing if the member is already stopped.
-    pub async fn stop(&self) {
-        self.cluster.members.stop(self.id).await;
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`ErrorKind::Unsaved`] if the last changes of some pods may be lost. The member
+    /// has stopped all the same.
+    pub async fn stop(&self) -> ClusterResult<()> {
+        self.cluster.members.stop(self.id).await
     }
 
     /// Restarts the member from its durable state, and waits until it has caught up and its node is
@@ -725,7 +730,7 @@ impl ClusterMember<'_> {
     ///     .start()
     ///     .await?;
     /// let member = cluster.member(2);
-    /// member.stop().await;
+    /// member.stop().await?;
     /// member.start().await?;
     /// assert!(member.status().await?.applied > 0);
     /// # Ok(()) }

@@ -355,10 +355,10 @@ impl MemberSet {
             .map(|unsaved| unsaved.to_string())
             .collect();
         // The claims of a cluster in memory are meant to end with it.
-        if problems.is_empty() || self.process.directory.is_none() {
+        if self.process.directory.is_none() {
             return Ok(());
         }
-        Err(Error::new(ErrorKind::Unsaved, problems.join("; ")))
+        check_saved(&problems)
     }
 
     /// The server of a member. Fails with [`ErrorKind::Stopped`] if the member is not running.
@@ -410,9 +410,11 @@ impl MemberSet {
     }
 
     /// Hands over a member's volumes and leadership, stops it, and waits for it to finish.
-    pub async fn stop(&self, id: MemberId) {
-        let (reply, _) = oneshot::channel();
+    /// Fails if some data could not be saved.
+    pub async fn stop(&self, id: MemberId) -> ClusterResult<()> {
+        let (reply, problems) = oneshot::channel();
         self.stop_for_client(id, reply).await;
+        check_saved(&problems.await.unwrap_or_default())
     }
 
     /// Like [`Self::stop`]. The reply comes early, because this member may have to deliver it.
@@ -472,8 +474,8 @@ impl MemberSet {
             }
         };
         if started.is_err() {
-            // A half-started member would block the next attempt.
-            self.stop(id).await;
+            // A half-started member would block the next attempt. Report the first error.
+            let _ = self.stop(id).await;
         } else if let Some(node) = self.process.node_of(id) {
             start::node::until_ready(&replica, vec![node]).await;
         }
@@ -520,4 +522,11 @@ impl Drop for MemberSet {
         }
         self.spin.fail_the_test();
     }
+}
+
+fn check_saved(problems: &[String]) -> ClusterResult<()> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::Unsaved, problems.join("; ")))
 }

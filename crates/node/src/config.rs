@@ -50,7 +50,11 @@ impl RuntimeInfo {
     /// Describes wasmtime, whose only optional features are stdin, a terminal and fuel.
     pub fn wasm() -> Self {
         let handlers = Some(["wasm", "wasmtime"].map(str::to_owned).into());
-        let features = BTreeSet::from([RuntimeFeature::Input, RuntimeFeature::Terminal, RuntimeFeature::Fuel]);
+        let features = BTreeSet::from([
+            RuntimeFeature::Input,
+            RuntimeFeature::Terminal,
+            RuntimeFeature::Fuel,
+        ]);
         Self {
             scheme: "wasmtime".into(),
             features,

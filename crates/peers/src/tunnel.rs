@@ -14,8 +14,8 @@ use coracle_network::copy::{copy_one_direction, grow};
 use coracle_os::abort::{abort, is_aborting};
 use coracle_runtime::{ByteStream, Drained};
 use futures_util::FutureExt as _;
-use tokio::task::coop::unconstrained;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 

@@ -79,8 +79,8 @@ use crate::http::application::{ApplicationFormat, adapted, routes};
 use crate::memory::{NodeMemory, Reservation};
 use crate::options::{Placement, WasmOptions};
 use crate::wasi::interface::Interfaces;
-use crate::wasi::{clock, offers};
 use crate::wasi::offers::Calls;
+use crate::wasi::{clock, offers};
 
 /// The code size, in bytes, at which an image counts as large. Cranelift needs about a second of
 /// CPU time for this much.
@@ -753,7 +753,7 @@ impl Compiler {
                 footprint,
                 has_cached_functions,
                 blocked_tasks,
-clock_floor: clock::floor_of(&bytes),
+                clock_floor: clock::floor_of(&bytes),
                 has_gc_heap: has_gc_heap(&bytes),
                 has_line_numbers: has_line_numbers(&bytes),
                 imports,

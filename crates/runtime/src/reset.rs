@@ -38,7 +38,10 @@ impl ResetFlag {
             Box::pin(Resettable {
                 stream,
                 flag: flag.clone(),
-                peer: Some(Peer { flag: peer.clone(), is_aborting }),
+                peer: Some(Peer {
+                    flag: peer.clone(),
+                    is_aborting,
+                }),
             })
         };
         let first = Self::default();

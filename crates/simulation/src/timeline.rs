@@ -322,7 +322,7 @@ pub(crate) mod tests {
     }
 
     fn entry(millis: u64, pod: &str, kind: TraceKind) -> TraceEntry {
-TraceEntry::of_pod(Duration::from_millis(millis), pod, kind)
+        TraceEntry::of_pod(Duration::from_millis(millis), pod, kind)
     }
 
     pub(crate) fn output(millis: u64, pod: &str, text: &str) -> TraceEntry {

@@ -95,7 +95,7 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
         .unwrap();
     let reader = fill(&cluster).await;
     let admin = cluster.token();
-    cluster.member(1).stop().await;
+    cluster.member(1).stop().await.unwrap();
     for _ in 0..5 {
         let member = Member::begin(&cluster.member_set().process, MemberId(1), None).unwrap();
         // Start the client when the member first believes that it is the only one, because it then
@@ -126,7 +126,7 @@ async fn a_member_without_a_leader_since_its_start_never_serves_an_empty_store()
     let reader = fill(&cluster).await;
     let admin = cluster.token();
     for id in 1..=3 {
-        cluster.member(id).stop().await;
+        cluster.member(id).stop().await.unwrap();
     }
     let first = Member::begin(&cluster.member_set().process, MemberId(1), None).unwrap();
     assert!(!is_found(&first.server, [&admin, &reader]).await);

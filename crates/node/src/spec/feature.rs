@@ -105,7 +105,12 @@ impl RuntimeFeature {
     pub fn all() -> BTreeSet<Self> {
         Self::of_linux()
             .into_iter()
-            .chain([Self::BlockDevices, Self::ResourceClaims, Self::Fuel, Self::Windows])
+            .chain([
+                Self::BlockDevices,
+                Self::ResourceClaims,
+                Self::Fuel,
+                Self::Windows,
+            ])
             .collect_set()
     }
 }
@@ -300,8 +305,18 @@ const CONTAINER_RULES: &[Rule] = &[
         RuntimeFeature::StopSignals,
         "its containers do not receive signals",
     ),
-    rule("resources.limits.coracle.dev/fuel", is_set, RuntimeFeature::Fuel, NO_FUEL),
-    rule("resources.limits.coracle.dev/fuel-per-second", is_set, RuntimeFeature::Fuel, NO_FUEL),
+    rule(
+        "resources.limits.coracle.dev/fuel",
+        is_set,
+        RuntimeFeature::Fuel,
+        NO_FUEL,
+    ),
+    rule(
+        "resources.limits.coracle.dev/fuel-per-second",
+        is_set,
+        RuntimeFeature::Fuel,
+        NO_FUEL,
+    ),
 ];
 
 const fn rule(
@@ -480,7 +495,10 @@ mod tests {
         for name in [FUEL, FUEL_PER_SECOND] {
             let spec = json!({"containers": [{"name": "c", "resources": {"limits": {name: "5"}}}]});
             let error = check(&spec, "containers", "c", &RuntimeFeature::of_linux()).unwrap_err();
-            assert_eq!(error.path, format!("spec.containers[0].resources.limits.{name}"));
+            assert_eq!(
+                error.path,
+                format!("spec.containers[0].resources.limits.{name}")
+            );
         }
     }
 

@@ -176,10 +176,11 @@ async fn instantiate(
         code,
         first_bytes,
         held_bytes: first_bytes,
-        may_stay: shared.inline.is_some() || open_files::can_spare(container.account.memory.owner()),
+        may_stay: shared.inline.is_some()
+            || open_files::can_spare(container.account.memory.owner()),
         is_needed: false,
         has_files: slices::may_block(),
         _descriptors: descriptors,
-_permit: permit,
+        _permit: permit,
     })
 }

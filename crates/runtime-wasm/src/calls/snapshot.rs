@@ -136,7 +136,11 @@ impl Instrumented {
         let state =
             state.context("while saving the memory, which must be able to grow by one page")?;
         let last_instant = store.data().last_instant.load(Ordering::Relaxed);
-Ok(InitializedState { handles, last_instant, ..state })
+        Ok(InitializedState {
+            handles,
+            last_instant,
+            ..state
+        })
     }
 
     async fn read_state(
@@ -192,8 +196,8 @@ Ok(InitializedState { handles, last_instant, ..state })
         ensure!(!state.is_incomplete, "the component lacks an accessor");
         state.handles.add_start_function(&mut rewritten)?;
         if state.last_instant > 0 {
-clock::add_floor(&mut rewritten, state.last_instant);
-}
+            clock::add_floor(&mut rewritten, state.last_instant);
+        }
         // The memory has whatever the guest has read.
         coracle_images::mark_as_secret(&mut rewritten);
         Ok(rewritten.into())

@@ -54,8 +54,10 @@ pub struct Metered<R> {
 }
 
 impl<R> Metered<R> {
-#[doc(hidden)]
-pub fn new(value: R, usage: CallUsage) -> Self { Self { value, usage } }
+    #[doc(hidden)]
+    pub fn new(value: R, usage: CallUsage) -> Self {
+        Self { value, usage }
+    }
 
     /// Transforms the value, and keeps the usage.
     pub fn map<T>(self, transform: impl FnOnce(R) -> T) -> Metered<T> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Weak};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
 use coracle_runtime::budget::{Exhausted, Guard, Owner};
 use parking_lot::{Mutex, RwLock};
@@ -73,7 +73,7 @@ impl Program {
             saved: Mutex::default(),
             loading: tokio::sync::Mutex::default(),
             job: job.clone(),
-descriptors: Mutex::default(),
+            descriptors: Mutex::default(),
             weight: weight_of(compiled, job.has_gc_heap).max(stack_slots(job.blocked_tasks)),
             handles_termination,
             missing: code.missing.clone(),
@@ -214,7 +214,11 @@ impl fmt::Debug for Code {
 
 impl Code {
     /// Fails if the image exports nothing to run.
-    pub(super) fn link(job: &Job, flavor: Arc<Flavor>, compiled: &Compiled) -> Result<Self, CompileError> {
+    pub(super) fn link(
+        job: &Job,
+        flavor: Arc<Flavor>,
+        compiled: &Compiled,
+    ) -> Result<Self, CompileError> {
         let mut missing = Vec::new();
         let linked = match compiled {
             Compiled::Module(module) => link_module(&flavor, module, &mut missing)?,
@@ -228,7 +232,7 @@ impl Code {
             flavor,
             linked,
             exports,
-clock_floor: job.clock_floor,
+            clock_floor: job.clock_floor,
             size: compiled.addresses().len(),
             #[cfg(feature = "diagnostics")]
             compiled: compiled.clone(),

@@ -68,7 +68,7 @@ impl SavedCode {
 
     /// Verifies, loads and links the code.
     pub(super) fn load(&self, job: &Job) -> Result<Code, CompileError> {
-let sealer = job.sealer.as_ref();
+        let sealer = job.sealer.as_ref();
         let engine = &self.flavor.engine;
         let compiled = match &self.form {
             Form::Link => machine_code::load_file(engine, &self.path, sealer)?,

@@ -134,7 +134,7 @@ impl Account {
             traps: AtomicU64::default(),
             trap_reported_at: Mutex::default(),
             has_own_trap: AtomicBool::new(false),
-clock_lead: AtomicU64::new(0),
+            clock_lead: AtomicU64::new(0),
         };
         account.set_cpu(limits, now);
         account

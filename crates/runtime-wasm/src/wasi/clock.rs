@@ -54,7 +54,12 @@ impl HostMonotonicClock for MonotonicClock {
 /// Records in a snapshot that the clocks of its instances must not start before this instant.
 pub(crate) fn add_floor(snapshot: &mut Vec<u8>, floor: u64) {
     const CUSTOM_SECTION_ID: u8 = 0;
-    let contents = [&[SECTION.len() as u8][..], SECTION.as_bytes(), &floor.to_le_bytes()].concat();
+    let contents = [
+        &[SECTION.len() as u8][..],
+        SECTION.as_bytes(),
+        &floor.to_le_bytes(),
+    ]
+    .concat();
     let header = [CUSTOM_SECTION_ID, contents.len() as u8];
     snapshot.reserve_exact(header.len() + contents.len());
     snapshot.extend(header);

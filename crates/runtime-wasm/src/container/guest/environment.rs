@@ -154,7 +154,7 @@ impl Environment {
             &streams,
             &network.pod.files,
             lock_holder.as_ref(),
- builder,
+            builder,
         )?;
         let states = self.states.as_ref().map(|states| {
             states
@@ -165,7 +165,7 @@ impl Environment {
             states: states.transpose()?,
             wasi,
             streams,
-last_instant,
+            last_instant,
             http: WasiHttpCtx::new(),
             wasi_env: Arc::clone(&self.wasi_env),
             network,
