@@ -245,10 +245,10 @@ pub(crate) struct Up {
     )]
     pub(crate) members: u64,
     /// How long a node may be unresponsive before it is considered lost, from 2s to 1h. Defaults to
-    /// 50s in a new cluster
+    /// 8s in a new cluster
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Cluster-wide")]
     pub(crate) node_grace: Option<u64>,
-    /// How long pods stay bound to a lost node, up to 1d. Defaults to 300s in a new cluster
+    /// How long pods stay bound to a lost node, up to 1d. Defaults to 2s in a new cluster
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Cluster-wide")]
     pub(crate) pod_toleration: Option<u64>,
     /// Reject new `externalIPs` on Services, even from administrators
@@ -626,7 +626,7 @@ pub(crate) struct Settings {
     /// How long a node may be unresponsive before it is considered lost, from 2s to 1h
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) node_grace: Option<u64>,
-    /// How long new pods without their own toleration stay bound to a lost node, up to 1d
+    /// How long pods without their own toleration stay bound to a lost node, up to 1d
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) pod_toleration: Option<u64>,
     /// How long a voter may be unresponsive before a non-voting member replaces it, from 5s to 30d

@@ -128,7 +128,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     ("members remove kitchen", "Remove a lost machine"),
     (
-        "settings --node-grace 10s --pod-toleration 20s",
+        "settings --node-grace 30s --pod-toleration 2m",
         "Replace a lost machine's pods sooner",
     ),
     (

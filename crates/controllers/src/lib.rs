@@ -42,6 +42,7 @@ pub use controller::{Action, Context, Controller, Outcome, Patch, Verb, Watch, W
 pub use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
 pub use execution::{ActionResult, Execution};
 pub use manager::{Manager, Work, WorkId};
+pub use node_lifecycle::replacement::needed_host_path;
 pub use pod_index::PodIndex;
 pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};

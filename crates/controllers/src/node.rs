@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
+use coracle_api::json::list;
 use coracle_api::resources::NODES;
 use coracle_api::typed::{FromJson, List, READY};
 use coracle_api::workload::taint::Taint;
@@ -19,6 +21,8 @@ pub(crate) struct NodeHealth {
     pub(crate) ready: String,
     /// Whether the node has a `NoExecute` taint.
     pub(crate) evicts: bool,
+    /// Whether the node declares [`FEATURE_FAST_FAILOVER`].
+    pub(crate) has_fast_failover: bool,
 }
 
 /// The fields that [`NodeHealth`] derives from.
@@ -29,10 +33,11 @@ struct Parts {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Lists {
     taints: Value,
     conditions: Value,
+    declared_features: Value,
 }
 
 impl From<Parts> for NodeHealth {
@@ -45,6 +50,9 @@ impl From<Parts> for NodeHealth {
                 .status()
                 .to_owned(),
             evicts: List::from_json(&spec.taints).any(|taint: Taint| taint.effect == "NoExecute"),
+            has_fast_failover: list(&status.declared_features)
+                .iter()
+                .any(|feature| feature == FEATURE_FAST_FAILOVER),
         }
     }
 }

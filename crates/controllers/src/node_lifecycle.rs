@@ -5,16 +5,20 @@
 //! period, as it does after a clock jump. A node that comes back reports its own conditions; this
 //! controller never marks a node as ready.
 
+pub(crate) mod replacement;
 pub(crate) mod taint_eviction;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::cluster::settings::SETTINGS;
+use coracle_api::cluster::settings::{
+    FAST_NODE_GRACE, FAST_WORKER_GRACE, FEATURE_FAST_FAILOVER, SETTINGS,
+};
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::{Condition, FromJson, Node, READY};
-use coracle_api::well_known::{ARCH_LABEL, BETA_ARCH_LABEL, BETA_OS_LABEL, OS_LABEL};
+use coracle_api::well_known::{ARCH_LABEL, BETA_ARCH_LABEL, BETA_OS_LABEL, OS_LABEL, WORKER_ROLE};
+use coracle_api::workload::pod::is_declared;
 use coracle_api::workload::taint::MEMORY_PRESSURE;
 use coracle_api::workload::taint::{NOT_READY, Taint, UNREACHABLE, UNSCHEDULABLE};
 use coracle_api::{Fields, Object, ObjectKey, Revision, Uid};
@@ -62,13 +66,21 @@ const OLD_LABELS: [(&str, &str); 2] = [(OS_LABEL, BETA_OS_LABEL), (ARCH_LABEL, B
 /// The fields of a Node that this controller reads.
 const FIELDS: Fields = Fields::Only(&[
     ("spec", Fields::All),
-    ("status", Fields::Only(&[("conditions", Fields::All)])),
+    (
+        "status",
+        Fields::Only(&[
+            ("conditions", Fields::All),
+            ("declaredFeatures", Fields::All),
+        ]),
+    ),
 ]);
 
 #[derive(Debug, Default)]
 pub(crate) struct NodeLifecycleController {
     /// The time of each node's last heartbeat, or of its first appearance.
     last_heartbeat: BTreeMap<String, Instant>,
+    /// The default grace period of each node that declares [`FEATURE_FAST_FAILOVER`].
+    fast: BTreeMap<String, Duration>,
     /// Each node's Ready condition at the last reconcile.
     ready: BTreeMap<String, String>,
     /// The revision at which each node was ready and needed no action.
@@ -138,21 +150,22 @@ impl Controller for NodeLifecycleController {
         }
         let ready = node.ready().status();
         let before = self.ready.insert(name.to_owned(), ready.to_owned());
-        let last_heartbeat = self
-            .last_heartbeat
-            .entry(name.to_owned())
-            .or_insert(context.now.mono);
-        if before.is_some_and(|before| before != ready) && ready != "Unknown" {
-            // Only the node itself sets `Ready` to true or false, so this change counts as a
-            // heartbeat.
-            *last_heartbeat = context.now.mono;
-        }
+        let has_become_fast = self.note_features(object, &value);
         let never_reported = !node.ready().exists();
         let grace = if never_reported {
             STARTUP_GRACE
         } else {
-            context.view.settings().node_grace()
+            self.grace(context, name)
         };
+        let last_heartbeat = self
+            .last_heartbeat
+            .entry(name.to_owned())
+            .or_insert(context.now.mono);
+        if has_become_fast || (before.is_some_and(|before| before != ready) && ready != "Unknown") {
+            // Only the node itself declares features and sets `Ready` to true or false, so these
+            // changes count as heartbeats.
+            *last_heartbeat = context.now.mono;
+        }
         let is_late = self
             .due
             .remove(name)
@@ -165,7 +178,7 @@ impl Controller for NodeLifecycleController {
             // so cannot be late, which means that a busy leader still detects dead nodes.
             *last_heartbeat = *last_heartbeat
                 + context.now.mono.saturating_since(deadline)
-                + context.view.settings().heartbeat_interval();
+                + context.view.settings().heartbeat_interval().min(grace / 2);
         }
         let silence = context.now.mono.saturating_since(*last_heartbeat);
         if silence >= grace
@@ -205,6 +218,7 @@ impl Controller for NodeLifecycleController {
     fn forget(&mut self, key: &ObjectKey) {
         let name: &str = &key.name;
         self.last_heartbeat.remove(name);
+        self.fast.remove(name);
         self.due.remove(name);
         self.ready.remove(name);
         self.healthy.remove(name);
@@ -270,6 +284,41 @@ fn mark_unknown(
 }
 
 impl NodeLifecycleController {
+    /// Updates [`Self::fast`], and returns whether the node is new there.
+    fn note_features(&mut self, node: &Object, value: &Value) -> bool {
+        let name: &str = &node.key().name;
+        if !is_declared(value, FEATURE_FAST_FAILOVER) {
+            self.fast.remove(name);
+            return false;
+        }
+        let grace = if node.metadata().labels.contains_key(WORKER_ROLE) {
+            FAST_WORKER_GRACE
+        } else {
+            FAST_NODE_GRACE
+        };
+        self.fast.insert(name.to_owned(), grace).is_none()
+    }
+
+    /// Returns how long a node may be silent.
+    fn grace(&self, context: Context<'_>, name: &str) -> Duration {
+        let settings = context.view.settings();
+        let (Some(&short), None) = (self.fast.get(name), settings.node_grace_seconds) else {
+            return settings.node_grace();
+        };
+        let silence = |node: &str| {
+            let last = self.last_heartbeat.get(node);
+            last.map_or(Duration::ZERO, |last| {
+                context.now.mono.saturating_since(*last)
+            })
+        };
+        if self.fast.keys().any(|node| silence(node) <= LATE) {
+            return short;
+        }
+        // All members are silent, so the leader's own machine is probably overloaded. Wait for
+        // another period.
+        settings.node_grace().min(silence(name) + short)
+    }
+
     /// Returns when the grace period of an unchanged, healthy node expires, unless it already has.
     /// Such a node does not need to be decoded.
     fn healthy_until(&self, context: Context<'_>, node: &Object) -> Option<Instant> {
@@ -278,7 +327,7 @@ impl NodeLifecycleController {
             .last_heartbeat
             .get(name)
             .filter(|_| self.healthy.get(name) == Some(&node.revision()))?;
-        let deadline = *last_heartbeat + context.view.settings().node_grace();
+        let deadline = *last_heartbeat + self.grace(context, name);
         (deadline > context.now.mono).then_some(deadline)
     }
 

@@ -160,8 +160,8 @@ impl ClusterBuilder {
     }
 
     /// Sets how long a node may be unresponsive before it is considered lost, from 2 seconds to an
-    /// hour. The default is 50 seconds, as in Kubernetes. The setting is persistent and applies to
-    /// the whole cluster.
+    /// hour. The default is 8 seconds for a full member, 12 for a worker, and Kubernetes' 50 for a
+    /// fake node. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn node_grace(mut self, grace: Duration) -> Self {
         self.config
@@ -171,8 +171,8 @@ impl ClusterBuilder {
     }
 
     /// Sets how long pods without their own toleration stay bound to a lost node, up to a day. The
-    /// default is 300 seconds, as in Kubernetes. The setting is persistent and applies to new pods
-    /// in the whole cluster.
+    /// default is 2 seconds on a member, and Kubernetes' 300 on a fake node. The setting is
+    /// persistent and applies to the whole cluster.
     #[must_use]
     pub fn pod_toleration(mut self, toleration: Duration) -> Self {
         self.config

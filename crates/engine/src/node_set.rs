@@ -75,8 +75,7 @@ pub enum NodeSetOutput {
     Runtime(RuntimeCommand),
     /// Save this checkpoint, and then send the agent [`Input::CheckpointSaved`].
     Checkpoint(Checkpoint),
-    /// Give the control plane [`crate::Input::Heartbeat`]. A fake node that still waits for its
-    /// agent has no measurements.
+    /// Give the control plane [`crate::Input::Heartbeat`]. Only some heartbeats carry the usage.
     Heartbeat(Option<Heartbeat>),
     /// The pod that now has this address, or `None` if the address is free.
     Route(IpAddr, Option<Uid>),
@@ -464,6 +463,7 @@ impl NodeSet {
                 // A fake node resumes every container that a status shows as running.
                 (Output::Restored(_), Some(_)) => continue,
                 (Output::Heartbeat(heartbeat), _) => NodeSetOutput::Heartbeat(Some(heartbeat)),
+                (Output::Alive, _) => NodeSetOutput::Heartbeat(None),
                 (Output::RouteChanged { address, pod }, _) => {
                     if pod.is_some() {
                         node.addresses.insert(address);

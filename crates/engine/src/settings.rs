@@ -29,7 +29,8 @@ impl ChangeSettings {
         let Value::Object(changes) = changes else {
             return Err(Status::bad_request("the settings must be a JSON object"));
         };
-        let known = serde_json::to_value(ClusterSettings::default()).unwrap_or_default();
+        let known =
+            serde_json::to_value(ClusterSettings::with_kubernetes_timings()).unwrap_or_default();
         if let Some(unknown) = changes.keys().find(|name| known.get(name).is_none()) {
             let message = format!("there is no setting {unknown:?}");
             return Err(Status::bad_request(message));

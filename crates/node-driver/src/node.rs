@@ -566,7 +566,7 @@ impl Effects {
                             .record(&node, api.replica().now(), &heartbeat, machine);
                     }
                 }
-                // If the queue is full, drop the heartbeat. The next one follows in ten seconds.
+                // If the queue is full, drop the heartbeat. A node may miss several.
                 api.replica()
                     .control_loop
                     .try_send(coracle_engine::Input::Heartbeat(node.to_string()));

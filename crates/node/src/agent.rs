@@ -10,6 +10,7 @@ mod restarts;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_api::cluster::settings::FAST_HEARTBEAT_INTERVAL;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{GroupResource, Response, WatchEvent};
 use coracle_base::{Instant, Now, Rng};
@@ -48,6 +49,8 @@ pub struct NodeAgent {
     begun: bool,
     next_heartbeat: Instant,
     heartbeat_interval: Duration,
+    /// When the next [`Output::Alive`] is due, if the node sends them.
+    next_alive: Option<Instant>,
     /// When the next checkpoint is due, or `None` if nothing has happened since the last one.
     checkpoint_due: Option<Instant>,
     last_checkpoint: Option<(Instant, Checkpoint)>,
@@ -97,6 +100,7 @@ impl NodeAgent {
             begun: false,
             next_heartbeat: Instant::ZERO,
             heartbeat_interval: HEARTBEAT_INTERVAL,
+            next_alive: None,
             checkpoint_due: None,
             last_checkpoint: None,
             saving: None,
@@ -158,6 +162,7 @@ impl NodeAgent {
             self.node.next_wakeup(),
             checkpoint,
             heartbeat,
+            self.next_alive,
             images,
         ]
         .into_iter()
@@ -197,6 +202,7 @@ impl NodeAgent {
 
     fn begin(&mut self, now: Now, out: &mut Vec<Output>) {
         self.next_heartbeat = now.mono;
+        self.next_alive = self.shared.config.fast_failover.then_some(now.mono);
         self.pods.begin(now.mono);
         self.images.begin(now.mono);
         let mut context = Context {
@@ -385,6 +391,10 @@ impl NodeAgent {
     }
 
     fn heartbeat(&mut self, now: Now, out: &mut Vec<Output>) {
+        if self.next_alive.is_some_and(|due| due <= now.mono) {
+            self.next_alive = Some(now.mono + FAST_HEARTBEAT_INTERVAL);
+            out.push(Output::Alive);
+        }
         if self.next_heartbeat > now.mono {
             return;
         }

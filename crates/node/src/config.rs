@@ -166,6 +166,8 @@ pub struct NodeConfig {
     /// Whether the Node object decides the node's resources, labels and `nodeInfo`, as under kwok.
     /// The agent then writes only what the object lacks. [`Self::follow`] sets this.
     pub(crate) follows_object: bool,
+    /// Whether the node sends frequent heartbeats, so that the cluster notices its loss in seconds.
+    pub fast_failover: bool,
     /// Whether the agent emits checkpoints.
     pub checkpoints: bool,
     /// The maximum crash loop backoff (`crashLoopBackOff.maxContainerRestartPeriod`), from 1 to 300
@@ -222,6 +224,7 @@ impl NodeConfig {
             protected_paths: Vec::new(),
             volumes_dir: None,
             follows_object: false,
+            fast_failover: false,
             checkpoints: true,
             crash_loop_max: Duration::from_mins(5),
             quick_restarts_max: 0,

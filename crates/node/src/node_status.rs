@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use coracle_api::annotations::interfaces::{self, IMAGE_IMPORTS, ImageImports};
 use coracle_api::cluster::images::{CONTAINER_IMAGES, PullOutcome};
+use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::NODES;
 use coracle_api::storage::{FEATURE_FUSE_VOLUMES, FEATURE_REPLICATED_VOLUMES};
@@ -860,6 +861,9 @@ fn declared_features(config: &NodeConfig) -> Vec<&'static str> {
     let mounts = |info: &RuntimeInfo| info.features.contains(&RuntimeFeature::ReplicatedVolumes);
     let containers = config.runtimes.get(&RuntimeKind::Container);
     let mut features = Vec::new();
+    if config.fast_failover {
+        features.push(FEATURE_FAST_FAILOVER);
+    }
     if containers.is_some_and(mounts) {
         features.push(FEATURE_FUSE_VOLUMES);
     }

@@ -34,6 +34,9 @@ pub enum Output {
     Event(EventRecord),
     /// The node is alive.
     Heartbeat(Heartbeat),
+    /// A heartbeat without usage, which is too costly to measure at the rate of
+    /// [`crate::NodeConfig::fast_failover`].
+    Alive,
     /// The agent has compared its first listing with the runtime's containers. For each pod whose
     /// status is outdated, this names one instance that the status shows as running although it has
     /// terminated. No status that this agent writes shows that instance as running.

@@ -18,7 +18,7 @@ use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_base::{Instant, Now, Rng, TokenBucket, caught};
 use coracle_store::{Change, Sweep, View};
 
-pub use self::forecast::{Forecast, Misfit};
+pub use self::forecast::{Forecast, Misfit, lasting_claims};
 use self::reservation::Reservation;
 pub use self::search::fits_elsewhere;
 use crate::cluster_view::{ClusterView, NodeSpec};

@@ -15,6 +15,7 @@ pub(crate) fn node_config(name: &str) -> NodeConfig {
         pods: 110,
     };
     config.fakes_volumes = true;
+    config.fast_failover = true;
     // A client cannot attach to a simulated container.
     config.runtimes.values_mut().for_each(|runtime| {
         runtime

@@ -115,7 +115,7 @@ pub(crate) fn outage(view: &AuthorizedView<'_>, name: &str, node: Node<'_>) -> O
         )
     });
     let finding = since.into_iter().fold(finding, Finding::detail);
-    Some(finding.detail("The cluster evicts its pods when their tolerations expire; `coracle settings` shows the times."))
+    Some(finding.detail("The cluster replaces those of its pods that can run elsewhere; `coracle settings` shows the times."))
 }
 
 pub(crate) fn find(view: &AuthorizedView<'_>, node: Node<'_>) -> Finding {

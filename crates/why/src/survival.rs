@@ -8,14 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS, kind_of};
-use coracle_api::typed::{Container, PersistentVolume, PersistentVolumeClaim, Pod};
-use coracle_api::well_known::HOSTNAME_LABEL;
+use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::workload::pod::is_terminal;
 use coracle_api::workload::taint::{Taint, UNREACHABLE, tolerations_of};
-use coracle_api::{Fields, Object, ObjectKey, storage};
+use coracle_api::{Object, ObjectKey, storage};
 use coracle_controllers::scope::Owner;
-use coracle_controllers::{Obstacle, obstacle_to_replacing};
-use coracle_scheduler::{Forecast, Misfit};
+use coracle_controllers::{Obstacle, needed_host_path, obstacle_to_replacing};
+use coracle_scheduler::{Forecast, Misfit, lasting_claims};
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
 use serde::{Deserialize, Serialize};
@@ -28,8 +27,6 @@ use crate::{AuthorizedView, Members, copies, pod};
 const NODES_MAX: usize = 32;
 const PODS_MAX: usize = 1000;
 const VOLUMES_MAX: usize = 250;
-/// How often a replacement is tried. It may need another pod beside it, or be preempted.
-const ROUNDS_MAX: usize = 4;
 
 /// Workloads that would not survive the loss of one node, for the same reason.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -63,8 +60,6 @@ enum Cause {
     StatefulSet,
     #[error("Its pod tolerates a lost node without a time limit.")]
     NeverEvicted,
-    #[error("A pod of higher priority would take its place.")]
-    Preempted,
     #[error(transparent)]
     Misfit(Misfit),
 }
@@ -82,17 +77,11 @@ struct Placed<'a> {
 
 impl<'a> Placed<'a> {
     fn new(view: &AuthorizedView<'_>, state: &'a View, object: &'a Object) -> Self {
-        let outlives_pod = |key: &ObjectKey| {
-            let owner = state
-                .object(key)
-                .and_then(|claim| claim.metadata().controller());
-            owner.map(|owner| &owner.uid) != object.metadata().uid.as_ref()
-        };
         Self {
             object,
             workload: state.workload_of(object).key(),
             is_healthy: pod::looks_healthy(view, object),
-            claims: storage::claims_of(object).filter(outlives_pod).collect(),
+            claims: lasting_claims(state, object),
             database_owner: OnceCell::new(),
         }
     }
@@ -265,7 +254,10 @@ impl Cluster<'_> {
                 evicted.push(pod);
             }
         }
-        stopped.extend(self.unplaced(node, &evicted));
+        let keys = evicted.iter().map(|pod| pod.object.key().clone()).collect();
+        for (pod, misfit) in self.forecast.without(node).replace_all(keys) {
+            stopped.insert(pod, Cause::Misfit(misfit));
+        }
         // A claim fails over with all of its pods or not at all.
         for claim in self.claims.iter().filter(|claim| claim.is_replicated) {
             let mounts = |pod: &Placed<'_>| pod.claims.contains(claim.object.key());
@@ -326,51 +318,6 @@ impl Cluster<'_> {
             taint.is_tolerated(&tolerations) && taint.toleration_seconds(&tolerations).is_none();
         stays.then_some(Cause::NeverEvicted)
     }
-
-    /// Schedules replacements for the node's evicted pods and for those that they preempt. Returns
-    /// the pods that get none.
-    fn unplaced(&self, node: &str, evicted: &[&Placed<'_>]) -> BTreeMap<ObjectKey, Cause> {
-        let mut forecast = self.forecast.without(node);
-        let mut unplaced = BTreeMap::new();
-        let mut pending: Vec<ObjectKey> =
-            evicted.iter().map(|pod| pod.object.key().clone()).collect();
-        for _ in 0..ROUNDS_MAX {
-            let pods = pending.iter().filter_map(|key| self.pods.get(key));
-            for pod in pods.filter(|pod| pod.object.metadata().controller().is_some()) {
-                let key = pod.object.key();
-                match forecast.replace(pod.object, &pod.claims) {
-                    Ok(victims) => {
-                        unplaced.remove(key);
-                        unplaced.extend(victims.into_iter().map(|key| (key, Cause::Preempted)));
-                    }
-                    Err(misfit) => {
-                        unplaced.entry(key.clone()).or_insert(Cause::Misfit(misfit));
-                    }
-                }
-            }
-            pending = unplaced.keys().cloned().collect();
-        }
-        unplaced
-    }
-}
-
-/// Returns a path of the machine that a pod writes to or is pinned for. Any other, such as
-/// `/etc/localtime`, is expected on every machine.
-fn needed_host_path(pod: &Object) -> Option<String> {
-    let fields = pod.fields(Fields::Only(&[("spec", Fields::All)]));
-    let spec = Pod(&fields).spec();
-    let is_pinned = spec.node_selector().get(HOSTNAME_LABEL).is_some();
-    let is_written = |name: &str| {
-        let mut mounts = spec
-            .init_and_main_containers()
-            .flat_map(Container::volume_mounts);
-        mounts.any(|mount| mount.name() == name && !mount.read_only())
-    };
-    let paths = || spec.volumes().filter(|volume| volume.host_path().exists());
-    let written =
-        paths().find(|it| it.host_path().r#type() != Some("Socket") && is_written(it.name()));
-    let volume = written.or_else(|| paths().next().filter(|_| is_pinned))?;
-    Some(volume.host_path().path().to_owned())
 }
 
 fn subject(workload: &ObjectKey) -> String {

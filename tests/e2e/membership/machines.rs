@@ -364,7 +364,7 @@ fn a_voter_that_stays_silent_gives_its_vote_to_a_spare() {
             "node-grace",
             "8s",
             "pod-toleration",
-            "300s",
+            "2s",
             "voter-silence",
             "5s"
         ]

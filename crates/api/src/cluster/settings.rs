@@ -28,6 +28,24 @@ const HEARTBEATS_PER_GRACE: u32 = 4;
 /// The heartbeat interval, unless the grace period requires a shorter one. Kubelets renew their
 /// Lease at the same rate.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// Kubernetes' grace period for nodes, since version 1.32.
+const KUBERNETES_NODE_GRACE: Duration = Duration::from_secs(50);
+/// Kubernetes' default toleration for a node that is unreachable or not ready.
+pub const KUBERNETES_TOLERATION: Duration = Duration::from_mins(5);
+
+/// In `status.declaredFeatures`: the node sends a heartbeat every [`FAST_HEARTBEAT_INTERVAL`], so
+/// the short defaults apply to it. Fake nodes and members of earlier versions don't.
+pub const FEATURE_FAST_FAILOVER: &str = "CoracleFastFailover";
+/// The heartbeat interval of a node with [`FEATURE_FAST_FAILOVER`].
+pub const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The default grace period of such a node. It outlasts a network outage of three seconds and the
+/// reconnection after it.
+pub const FAST_NODE_GRACE: Duration = Duration::from_secs(8);
+/// The same for a worker, which needs six seconds to notice that the member that relays its
+/// heartbeats is lost.
+pub const FAST_WORKER_GRACE: Duration = Duration::from_secs(12);
+/// How long pods stay on such a node by default, once it is unreachable.
+pub const FAST_TOLERATION: Duration = Duration::from_secs(2);
 
 /// A level of Kubernetes' Pod Security Standards, ordered from least to most restrictive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,14 +87,15 @@ impl std::str::FromStr for PodSecurityLevel {
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterSettings {
     /// How many seconds a node may miss heartbeats before it counts as unreachable, from 2 to
-    /// 3,600. This corresponds to kube-controller-manager's `--node-monitor-grace-period`, which
-    /// defaults to 50 since Kubernetes 1.32.
-    pub node_grace_seconds: u64,
+    /// 3,600, like kube-controller-manager's `--node-monitor-grace-period`. If it is absent, a full
+    /// member has 8, a worker 12, and any other node Kubernetes' 50.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_grace_seconds: Option<u64>,
     /// How many seconds a pod without its own toleration stays bound to a node that is unreachable
-    /// or not ready, from 0 to 86,400. It applies to new pods. This corresponds to kube-apiserver's
-    /// `--default-not-ready-toleration-seconds` and `--default-unreachable-toleration-seconds`,
-    /// which default to 300.
-    pub pod_toleration_seconds: u64,
+    /// or not ready, from 0 to 86,400. If it is absent, a pod stays for 2 on an unreachable member,
+    /// and otherwise for Kubernetes' 300.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod_toleration_seconds: Option<u64>,
     /// How many seconds a voter may be unresponsive before a non-voting member replaces it, from 5
     /// to 2,592,000 (30 days). The default is one day, because laptops sleep. The replaced voter
     /// stays a member and votes again when it is needed.
@@ -109,8 +128,8 @@ pub struct ClusterSettings {
 impl Default for ClusterSettings {
     fn default() -> Self {
         Self {
-            node_grace_seconds: 50,
-            pod_toleration_seconds: 300,
+            node_grace_seconds: None,
+            pod_toleration_seconds: None,
             voter_silence_seconds: 86_400,
             deny_service_external_ips: false,
             pod_security: PodSecurityLevel::Privileged,
@@ -145,10 +164,31 @@ pub enum SettingsError {
 
 /// The stored object that holds the settings.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(from = "StoredSettings")]
 pub struct SettingsObject {
     /// The settings.
     pub spec: ClusterSettings,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct StoredSettings {
+    spec: ClusterSettings,
+    /// Earlier versions lack this field, and store Kubernetes' timings although nobody chose them.
+    omits_default_timings: bool,
+}
+
+impl From<StoredSettings> for SettingsObject {
+    fn from(stored: StoredSettings) -> Self {
+        let mut spec = stored.spec;
+        if !stored.omits_default_timings {
+            spec.node_grace_seconds
+                .take_if(|seconds| *seconds == KUBERNETES_NODE_GRACE.as_secs());
+            spec.pod_toleration_seconds
+                .take_if(|seconds| *seconds == KUBERNETES_TOLERATION.as_secs());
+        }
+        Self { spec }
+    }
 }
 
 impl ClusterSettings {
@@ -164,12 +204,28 @@ impl ClusterSettings {
         if let Some(spec) = spec.as_object_mut() {
             spec.retain(|_, value| *value != json!([]) && *value != "");
         }
-        json!({"metadata": {"name": NAME}, "spec": spec})
+        json!({"metadata": {"name": NAME}, "spec": spec, "omitsDefaultTimings": true})
     }
 
-    /// How long a node may miss heartbeats before it counts as unreachable.
+    /// The default settings, but with Kubernetes' timings for all nodes.
+    pub fn with_kubernetes_timings() -> Self {
+        Self {
+            node_grace_seconds: Some(KUBERNETES_NODE_GRACE.as_secs()),
+            pod_toleration_seconds: Some(KUBERNETES_TOLERATION.as_secs()),
+            ..Self::default()
+        }
+    }
+
+    /// The toleration that the API server writes into new pods.
+    pub fn pod_toleration(&self) -> Duration {
+        self.pod_toleration_seconds
+            .map_or(KUBERNETES_TOLERATION, Duration::from_secs)
+    }
+
+    /// How long any node may miss heartbeats at most before it counts as unreachable.
     pub fn node_grace(&self) -> Duration {
-        Duration::from_secs(self.node_grace_seconds)
+        self.node_grace_seconds
+            .map_or(KUBERNETES_NODE_GRACE, Duration::from_secs)
     }
 
     /// How long a node keeps the files of a deleted or replaced claim.
@@ -193,10 +249,10 @@ impl ClusterSettings {
     ///
     /// Returns the first setting that is out of range.
     pub fn check(&self) -> Result<(), SettingsError> {
-        if !(2..=3_600).contains(&self.node_grace_seconds) {
+        if !(2..=3_600).contains(&self.node_grace().as_secs()) {
             return Err(SettingsError::NodeGrace);
         }
-        if self.pod_toleration_seconds > 86_400 {
+        if self.pod_toleration().as_secs() > 86_400 {
             return Err(SettingsError::PodToleration);
         }
         if !(5..=2_592_000).contains(&self.voter_silence_seconds) {
@@ -227,13 +283,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn omitted_settings_use_the_kubernetes_defaults() {
+    fn the_timings_of_kubernetes_count_as_chosen_only_if_this_version_stored_them() {
+        let read = |body| serde_json::from_value::<SettingsObject>(body).unwrap().spec;
+        let chosen = ClusterSettings::with_kubernetes_timings();
+        assert_eq!(read(chosen.body()), chosen);
+        assert_eq!(read(json!({"spec": chosen})), ClusterSettings::default());
+    }
+
+    #[test]
+    fn omitted_settings_use_the_defaults() {
         let object: SettingsObject =
             serde_json::from_value(json!({"spec": {"nodeGraceSeconds": 8}})).unwrap();
         assert_eq!(
             object.spec,
             ClusterSettings {
-                node_grace_seconds: 8,
+                node_grace_seconds: Some(8),
                 ..ClusterSettings::default()
             }
         );
@@ -251,11 +315,11 @@ mod tests {
         object.spec.check().unwrap();
         for wrong in [
             ClusterSettings {
-                node_grace_seconds: 1,
+                node_grace_seconds: Some(1),
                 ..ClusterSettings::default()
             },
             ClusterSettings {
-                pod_toleration_seconds: 86_401,
+                pod_toleration_seconds: Some(86_401),
                 ..ClusterSettings::default()
             },
             ClusterSettings {

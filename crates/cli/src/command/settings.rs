@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use coracle_api::cluster::settings::{FAST_NODE_GRACE, FAST_TOLERATION};
 use coracle_routes::table::{ChangeSettings, GetSettings};
 use coracle_routes::types::SettingsChange;
 use indicatif::HumanBytes;
@@ -13,7 +14,7 @@ use crate::connection;
 use crate::terminal::{note, print_line};
 
 /// The note shown when the pod toleration changes.
-pub(super) const TOLERATION_NOTE: &str = "existing pods keep the toleration that they were created with; `kubectl rollout restart` replaces them";
+pub(super) const TOLERATION_NOTE: &str = "existing pods keep the toleration of any earlier --pod-toleration; `kubectl rollout restart` replaces them";
 
 pub(crate) async fn run(args: Settings) -> Result<()> {
     let connection = connection::connect(&args.selector).await?;
@@ -50,8 +51,15 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
     };
     let show = |name: &str, value: &str| print_line(&format!("{name:<27}{value}"));
     let show_seconds = |name, seconds: u64| show(name, &format!("{seconds}s"));
-    show_seconds("node-grace", settings.node_grace_seconds);
-    show_seconds("pod-toleration", settings.pod_toleration_seconds);
+    let show_timing = |name, seconds: Option<u64>, default: Duration| {
+        show_seconds(name, seconds.unwrap_or(default.as_secs()));
+    };
+    show_timing("node-grace", settings.node_grace_seconds, FAST_NODE_GRACE);
+    show_timing(
+        "pod-toleration",
+        settings.pod_toleration_seconds,
+        FAST_TOLERATION,
+    );
     show_seconds("voter-silence", settings.voter_silence_seconds);
     show(
         "deny-service-external-ips",

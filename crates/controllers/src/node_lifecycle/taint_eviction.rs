@@ -1,26 +1,38 @@
 //! Deletes pods that do not tolerate a `NoExecute` taint of their node, or whose toleration has
 //! expired.
+//!
+//! On a member that is down, a pod with only the default toleration is an exception: it is deleted
+//! within seconds if it can be [replaced](super::replacement), and otherwise not at all.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use coracle_api::resources::{NODES, PODS};
-use coracle_api::typed::{Node, seconds};
-use coracle_api::workload::taint::{Taint, tolerations_of};
+use coracle_api::cluster::settings::{FAST_TOLERATION, KUBERNETES_TOLERATION};
+use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS};
+use coracle_api::storage::{self, attribute};
+use coracle_api::typed::{Node, PersistentVolume, Workload, seconds};
+use coracle_api::workload::taint::{NOT_READY, Taint, UNREACHABLE, tolerations_of};
 use coracle_api::{Object, ObjectKey, Uid};
-use coracle_base::{Collect as _, LookupMap, Timestamp};
+use coracle_base::{Collect as _, Instant, LookupMap, Now, Timestamp};
 use coracle_store::View;
 use serde_json::json;
 
+use super::replacement::{Plans, has_started};
 use crate::node::NodeHealth;
-use crate::object::{conditions_of, delete, notice, patch_status, read, set_condition, value_of};
-
+use crate::object::{
+    conditions_of, delete, notice, patch_status, read, set_condition, value_of, warning,
+};
+use crate::storage::replicated_volume::failover::{RECHECK_INTERVAL, RETURN_GRACE};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
 #[derive(Debug, Default)]
 pub(crate) struct TaintEvictionController {
     /// The pods with a pending eviction, kept so that a cancellation can be reported.
     waiting: LookupMap<ObjectKey, Waiting>,
+    plans: Plans,
+    /// No failover starts before this time, because the leader's machine has just woken up.
+    not_before: Instant,
 }
 
 /// A pod whose tolerations will expire.
@@ -30,6 +42,121 @@ struct Waiting {
     /// When each `NoExecute` taint of its node was first seen, by key. This stands in for a missing
     /// `timeAdded`. As in Kubernetes, a new leader starts counting again.
     first_seen: BTreeMap<String, Timestamp>,
+    hold: Hold,
+}
+
+/// What delays the failover of a pod.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Hold {
+    #[default]
+    Nothing,
+    /// Only one node is ready, so it may be the one that is cut off.
+    Isolation,
+    /// The pod would get no working replacement.
+    Tie,
+    /// One of these has ended, perhaps because machines are coming back. The pod's own has until
+    /// this time.
+    Until(Instant),
+}
+
+impl TaintEvictionController {
+    /// Returns how long until a pod on a member that is down needs another look. Zero means that it
+    /// is evicted now.
+    fn time_to_failover(
+        &mut self,
+        context: Context<'_>,
+        pod: &Object,
+        taint: &Taint,
+        waiting: &mut Waiting,
+        events: &mut Vec<Action>,
+    ) -> Duration {
+        let Context { view, now, .. } = context;
+        // The taint outlasts the node's return by a moment.
+        if NodeHealth::under(view, pod).is_some_and(|node| node.ready == "True") {
+            return RECHECK_INTERVAL;
+        }
+        let settings = view.settings();
+        let first_seen = waiting.first_seen[&taint.key];
+        let expiry = tainted_since(pod, taint, first_seen) + settings.pod_toleration();
+        let mut left = expiry.saturating_since(now.wall);
+        // A replicated claim replaces its pods itself, and all of them or none.
+        let is_early = !left.is_zero()
+            && settings.pod_toleration_seconds.is_none()
+            && taint.key == UNREACHABLE
+            && !mounts_replicated_claim(view, pod);
+        if is_early {
+            // The leader's clock may have been set back since it first saw the taint.
+            let since = first_seen.min(now.wall);
+            waiting.first_seen.insert(taint.key.clone(), since);
+            left = (since + FAST_TOLERATION).saturating_since(now.wall);
+        }
+        left = left.max(self.not_before.saturating_since(now.mono));
+        if !left.is_zero() {
+            // The setting may change meanwhile.
+            return left.min(RECHECK_INTERVAL);
+        }
+        if is_early && has_started(pod) && !has_two_ready_nodes(view) {
+            waiting.hold = Hold::Isolation;
+            return RECHECK_INTERVAL;
+        }
+        if let Some(tie) = self.plans.tie(context, pod) {
+            if std::mem::replace(&mut waiting.hold, Hold::Tie) != Hold::Tie {
+                let node = pod.attribute("spec.nodeName");
+                let message = format!("Node {node} is down, but the pod is not evicted. {tie}");
+                events.push(warning(pod, "FailoverBlocked", message));
+            }
+            return RECHECK_INTERVAL;
+        }
+        match waiting.hold {
+            Hold::Nothing => Duration::ZERO,
+            Hold::Until(end) => end.saturating_since(now.mono),
+            Hold::Isolation | Hold::Tie => {
+                waiting.hold = Hold::Until(now.mono + RETURN_GRACE);
+                RETURN_GRACE
+            }
+        }
+    }
+}
+
+/// Whether a taint means that a member is down, and the pod has only the default toleration for it.
+fn is_left_to_cluster(view: &View, pod: &Object, taint: &Taint) -> bool {
+    let is_member = NodeHealth::under(view, pod).is_some_and(|node| node.has_fast_failover);
+    if !is_member || !matches!(taint.key.as_str(), UNREACHABLE | NOT_READY) {
+        return false;
+    }
+    let defaults = [KUBERNETES_TOLERATION, view.settings().pod_toleration()];
+    let toleration = taint.toleration_seconds(&tolerations_of(pod)).map(seconds);
+    let owner = pod.metadata().controller();
+    let owner = owner.and_then(|owner| value_of(view, view.by_uid(&owner.uid)?));
+    let is_in_template = owner.is_some_and(|owner| {
+        let mut tolerations = Workload(&owner).spec().template().spec().tolerations();
+        tolerations.any(|toleration| toleration.tolerates(taint))
+    });
+    toleration.is_some_and(|time| defaults.contains(&time)) && !is_in_template
+}
+
+fn has_two_ready_nodes(view: &View) -> bool {
+    let nodes = view.list(&NODES, None);
+    let health = nodes.filter_map(|node| view.typed::<NodeHealth>(node.key()));
+    health.filter(|node| node.ready == "True").nth(1).is_some()
+}
+
+fn mounts_replicated_claim(view: &View, pod: &Object) -> bool {
+    storage::claims_of(pod).any(|claim| {
+        let claim = storage::claim_attribute(&claim);
+        view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, &claim)
+            .filter_map(|volume| value_of(view, volume))
+            .any(|volume| PersistentVolume(&volume).replicated_handle().is_some())
+    })
+}
+
+/// Returns the time from which a pod's toleration counts.
+fn tainted_since(pod: &Object, taint: &Taint, first_seen: Timestamp) -> Timestamp {
+    let added = taint.time_added.unwrap_or(first_seen);
+    // Otherwise a workload that names a lost node would have each new pod evicted at once, and
+    // would create pods without end.
+    let created = pod.metadata().creation_timestamp;
+    created.map_or(added, |created| created.max(added))
 }
 
 impl Controller for TaintEvictionController {
@@ -66,21 +193,42 @@ impl Controller for TaintEvictionController {
             .filter(|taint| taint.effect == "NoExecute")
             .collect();
         let first_seen = first_seen(&taints, before.as_ref(), now);
-        match deadline(&entry.object, &taints, &first_seen, now) {
-            None if before.is_some() => {
-                vec![event(&entry.object, "Cancelling deletion of Pod")].into()
-            }
+        let pod = &entry.object;
+        let (outages, others): (Vec<Taint>, Vec<Taint>) = taints
+            .into_iter()
+            .partition(|taint| is_left_to_cluster(context.view, pod, taint));
+        let mut wait = deadline(pod, &others, &first_seen, now).map(|at| at.saturating_since(now));
+        let was_waiting = before.is_some();
+        let hold = before
+            .map(|before| before.hold)
+            .filter(|_| !outages.is_empty());
+        let mut waiting = Waiting {
+            uid,
+            first_seen,
+            hold: hold.unwrap_or_default(),
+        };
+        let mut actions = Vec::new();
+        if let Some(taint) = outages.first() {
+            let left = self.time_to_failover(context, pod, taint, &mut waiting, &mut actions);
+            wait = Some(wait.map_or(left, |wait| wait.min(left)));
+        }
+        match wait {
+            None if was_waiting => vec![event(pod, "Cancelling deletion of Pod")].into(),
             None => Outcome::default(),
-            Some(at) if at <= now => evict(context, &entry.object).into(),
-            Some(at) => {
-                self.waiting
-                    .insert(key.clone(), Waiting { uid, first_seen });
+            Some(Duration::ZERO) => evict(context, pod).into(),
+            Some(_) => {
+                self.waiting.insert(key.clone(), waiting);
                 Outcome {
-                    requeue_after: Some(at.saturating_since(now)),
+                    actions,
+                    requeue_after: wait,
                     ..Outcome::default()
                 }
             }
         }
+    }
+
+    fn clock_jumped(&mut self, now: Now) {
+        self.not_before = now.mono + RETURN_GRACE;
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -142,13 +290,9 @@ fn deadline(
     now: Timestamp,
 ) -> Option<Timestamp> {
     let tolerations = &tolerations_of(pod);
-    let created = pod.metadata().creation_timestamp;
     let mut earliest: Option<Timestamp> = None;
     for taint in no_execute {
-        let added = taint.time_added.unwrap_or(first_seen[&taint.key]);
-        // Otherwise a workload that names a lost node would have each new pod evicted at once, and
-        // would create pods without end.
-        let since = created.map_or(added, |created| created.max(added));
+        let since = tainted_since(pod, taint, first_seen[&taint.key]);
         let at = if taint.is_tolerated(tolerations) {
             taint
                 .toleration_seconds(tolerations)

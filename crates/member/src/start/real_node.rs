@@ -62,6 +62,9 @@ pub(super) async fn join(
     config.service_account_tokens = true;
     if options.restarts_quickly {
         config.restart_quickly();
+    } else {
+        // This excludes a simulation, whose plans count on pods that outlive a fault of their node.
+        config.fast_failover = options.listen.is_some() || !process.is_single();
     }
     #[cfg(all(feature = "daemon", target_os = "linux"))]
     if options.host_network && process.privileged.ready().await.is_ok() {

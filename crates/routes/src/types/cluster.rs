@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_change_can_name_every_setting() {
-        let all = json!(ClusterSettings::default());
+        let all = json!(ClusterSettings::with_kubernetes_timings());
         let change = SettingsChange::deserialize(&all).unwrap();
         assert_eq!(json!(change), all);
     }

@@ -1,12 +1,12 @@
 //! What the scheduler would do with the replacements of pods, if nodes were lost.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api::cluster::images::ClusterImage;
 use coracle_api::resources::PODS;
 use coracle_api::workload::taint::{Taint, UNREACHABLE};
-use coracle_api::{Object, ObjectKey};
+use coracle_api::{Object, ObjectKey, storage};
 use coracle_base::Rng;
 use coracle_runtime::canonical_image_name;
 use coracle_store::View;
@@ -17,6 +17,9 @@ use crate::preempt::{Preemption, preempt};
 use crate::reasons::summary;
 use crate::volumes::Volumes;
 
+/// How often a replacement is tried. It may need another pod beside it, or be preempted.
+const ROUNDS_MAX: usize = 4;
+
 /// Why a pod's replacement would not start.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Misfit {
@@ -25,6 +28,19 @@ pub enum Misfit {
     /// Holds the scheduler's message.
     #[error("It fits nowhere else: {0}")]
     Unschedulable(String),
+    #[error("A pod of higher priority would take its place.")]
+    Preempted,
+}
+
+/// Returns the claims that a pod's replacement would get, which excludes ephemeral ones.
+pub fn lasting_claims(view: &View, pod: &Object) -> BTreeSet<ObjectKey> {
+    let outlives_pod = |key: &ObjectKey| {
+        let owner = view
+            .object(key)
+            .and_then(|claim| claim.metadata().controller());
+        owner.map(|owner| &owner.uid) != pod.metadata().uid.as_ref()
+    };
+    storage::claims_of(pod).filter(outlives_pod).collect()
 }
 
 /// A scheduler for an imagined cluster. It reads all nodes and pods, so it suits small clusters.
@@ -85,6 +101,29 @@ impl<'a> Forecast<'a> {
             },
             lost,
         }
+    }
+
+    /// Places the replacements of evicted pods, and of those that they preempt. Returns the pods
+    /// that get none.
+    pub fn replace_all(&mut self, mut pending: Vec<ObjectKey>) -> BTreeMap<ObjectKey, Misfit> {
+        let view = self.view;
+        let mut unplaced = BTreeMap::new();
+        for _ in 0..ROUNDS_MAX {
+            let pods = pending.iter().filter_map(|key| view.object(key));
+            for pod in pods.filter(|pod| pod.metadata().controller().is_some()) {
+                match self.replace(pod, &lasting_claims(view, pod)) {
+                    Ok(victims) => {
+                        unplaced.remove(pod.key());
+                        unplaced.extend(victims.into_iter().map(|key| (key, Misfit::Preempted)));
+                    }
+                    Err(misfit) => {
+                        unplaced.entry(pod.key().clone()).or_insert(misfit);
+                    }
+                }
+            }
+            pending = unplaced.keys().cloned().collect();
+        }
+        unplaced
     }
 
     /// Places the replacement of an evicted or preempted pod, which takes room from later ones.

@@ -42,7 +42,7 @@ const USERS: [&str; 3] = ["ada", "bob", "cy"];
 /// Settings whose value can grow by a few hundred without any effect on a run, with their lowest
 /// values.
 const SETTINGS: [(&str, u64); 3] = [
-    ("podTolerationSeconds", 300),
+    ("volumeRetentionSeconds", 7 * 86_400),
     ("voterSilenceSeconds", 86_400),
     ("storeQuotaBytes", 1 << 32),
 ];

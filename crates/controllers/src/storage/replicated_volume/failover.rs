@@ -24,9 +24,9 @@ use crate::{Action, Context, Outcome};
 const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 /// How long the writer has to come back after a majority of the copies has, or after the leader's
 /// machine woke up. Machines that start or wake together are never ready at the same moment.
-const RETURN_GRACE: Duration = Duration::from_secs(10);
+pub(crate) const RETURN_GRACE: Duration = Duration::from_secs(10);
 /// How often to check whether another node has made room for a pod.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The waits that precede a volume's failover.
 #[derive(Debug, Default)]

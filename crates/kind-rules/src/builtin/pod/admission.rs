@@ -246,7 +246,7 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
 /// Makes a pod tolerate a not-ready or unreachable node for a while, unless it has its own
 /// toleration. This runs on creation and on updates.
 pub(super) fn add_default_tolerations(context: &StrategyContext<'_>, pod: &mut Value) {
-    let seconds = context.view.settings().pod_toleration_seconds;
+    let seconds = context.view.settings().pod_toleration().as_secs();
     let spec = &mut pod["spec"];
     for key in [NOT_READY, UNREACHABLE] {
         let tolerates = |toleration: &Value| {

@@ -666,7 +666,7 @@ impl Harness {
                             .push(format!("{kind} {} {}", event.reason, event.message));
                     }
                 }
-                Output::Heartbeat(_) => self.heartbeats += 1,
+                Output::Heartbeat(_) | Output::Alive => self.heartbeats += 1,
                 Output::Restored(outdated) => {
                     let names: Vec<_> = outdated.iter().map(ToString::to_string).collect();
                     self.restored.push(names.join(" "));

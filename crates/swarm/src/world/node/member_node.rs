@@ -153,6 +153,7 @@ fn config(name: &str, m: usize) -> NodeConfig {
     // so count down from the top.
     let index = u8::try_from(m).expect("a run has few members");
     config.pod_range = (Ipv4Addr::new(10, 42, u8::MAX - index, 0), 24);
+    config.fast_failover = true;
     config.labels.insert(MEMBER_NODE.into(), String::new());
     config.taints = vec![json!({"key": MEMBER_NODE, "effect": "NoSchedule"})];
     config.volumes_dir = Some(DataDirectory::root(name).join(VOLUMES));
