@@ -1,7 +1,8 @@
-//! Coracle's own annotations on pods, Deployments and Nodes.
+//! Coracle's own annotations on pods, Deployments, Services and Nodes.
 
 pub mod calls;
 pub mod capabilities;
+pub mod compose;
 pub mod core_dump;
 pub mod initialize;
 pub mod interfaces;
@@ -21,7 +22,8 @@ pub const PLUGIN_INITIALIZED: &str = "coracle.dev/plugin-initialized";
 /// Returns the pod annotations that grant or deny access. They cannot change after the pod is
 /// created.
 pub fn immutable() -> impl Iterator<Item = &'static str> {
-    outgoing::ANNOTATIONS
-        .into_iter()
-        .chain([capabilities::DENIED_CAPABILITIES])
+    outgoing::ANNOTATIONS.into_iter().chain([
+        capabilities::DENIED_CAPABILITIES,
+        compose::CONTAINER_OPTIONS,
+    ])
 }

@@ -707,7 +707,7 @@ fn source(plane: &DataPlane, end: &End) -> Option<SocketAddr> {
 
 /// Returns a pod's IP address. A pod may connect right after it starts, before its status reports
 /// the address.
-fn own_address(plane: &DataPlane, view: &View, pod: &Uid) -> Option<IpAddr> {
+pub(crate) fn own_address(plane: &DataPlane, view: &View, pod: &Uid) -> Option<IpAddr> {
     let from_status = view
         .by_uid(pod)
         .and_then(|object| object.attribute("status.podIP").parse().ok());
@@ -823,7 +823,8 @@ fn refused(view: &View, to: &ServicePort, reason: &Unroutable) -> OpenError {
 fn resolve_name(view: &View, from: &Uid, name: &str) -> Name {
     let resolved = match names::in_hosts(view, from, name) {
         Some(address) => Name::Address(address),
-        None => names::look_up(view, &namespace_of(view, from), name),
+        None => names::in_project(view, from, name)
+            .unwrap_or_else(|| names::look_up(view, &namespace_of(view, from), name)),
     };
     match resolved {
         Name::Address(address) => Name::Address(plain(address)),

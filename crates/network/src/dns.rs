@@ -11,6 +11,7 @@ use coracle_api::resources::SERVICES;
 
 #[cfg(feature = "daemon")]
 mod answer;
+pub(crate) mod compose;
 #[cfg(feature = "daemon")]
 mod message;
 pub(crate) mod names;

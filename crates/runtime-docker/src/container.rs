@@ -4,6 +4,7 @@ pub(crate) mod create;
 pub(crate) mod exec;
 pub(crate) mod listeners;
 pub(crate) mod logs;
+pub(crate) mod options;
 pub(crate) mod resize;
 pub(crate) mod session;
 pub(crate) mod stats;

@@ -13,6 +13,7 @@ use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Moun
 use bollard::query_parameters::{
     AttachContainerOptionsBuilder, StartContainerOptions, WaitContainerOptions,
 };
+use coracle_api::annotations::compose::FileOwner;
 use coracle_os::task::spawn_on_thread;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
@@ -269,6 +270,23 @@ pub(crate) async fn apply_fs_group(
         vec!["/bin/sh".into(), "-c".into(), script],
     )
     .await
+}
+
+/// Changes the owner of files, whose paths are relative to `directory`.
+pub(crate) async fn change_owner(
+    docker: &Docker,
+    cluster: &str,
+    directory: &Path,
+    files: &[PathBuf],
+    FileOwner { user, group }: FileOwner,
+) -> Result<(), DockerError> {
+    let mut command = vec!["/bin/chown".into(), "-h".into(), format!("{user}:{group}")];
+    command.extend(
+        files
+            .iter()
+            .map(|file| format!("{FILES}/{}", file.display())),
+    );
+    change(docker, cluster, directory, command).await
 }
 
 /// Creates a directory owned by the current user and `group`, with this mode. New files in it

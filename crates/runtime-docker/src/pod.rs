@@ -12,6 +12,7 @@ use bollard::query_parameters::{
     ListVolumesOptions, RemoveVolumeOptions, StartContainerOptions,
 };
 use coracle_api::Uid;
+use coracle_api::annotations::compose::ContainerOptions;
 use coracle_os::task::spawn_on_thread;
 use coracle_runtime::budget::Owner;
 use coracle_runtime::{
@@ -22,7 +23,7 @@ use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::container::{create, logs, resize};
+use crate::container::{create, logs, options, resize};
 use crate::engine::{describe, is_conflict, is_missing, pause};
 use crate::error::{DockerError, VolumeError};
 use crate::shared::{Shared, State, Tracked, create_error, lost};
@@ -516,6 +517,33 @@ impl PodWorker {
         Ok(())
     }
 
+    /// Gives mounted files the owners that the pod asks for, if necessary in a privileged container.
+    async fn change_owners(
+        &self,
+        docker: &Docker,
+        extras: &ContainerOptions,
+        spec: &ContainerSpec,
+        volumes: &BTreeMap<String, Backing>,
+    ) -> Result<(), ContainerError> {
+        if extras.file_owners.is_empty() {
+            return Ok(());
+        }
+        let PodDir(directory) = self.shared.pod_dir(&self.uid).map_err(create_error)?;
+        let changing = self.blocking({
+            let extras = extras.clone();
+            let spec = spec.clone();
+            let volumes = volumes.clone();
+            let directory = directory.clone();
+            move || Ok(options::change_owners(&extras, &spec, &volumes, &directory))
+        });
+        let cluster = &self.shared.options.cluster;
+        for (owner, files) in changing.await.map_err(create_error)?? {
+            let changed = machine::change_owner(docker, cluster, &directory, &files, owner).await;
+            changed.map_err(create_error)?;
+        }
+        Ok(())
+    }
+
     /// Creates a volume's directory for a group if it does not exist yet. This uses a privileged
     /// container, for a process that may not change file ownership.
     async fn create_for_group(
@@ -597,6 +625,9 @@ impl PodWorker {
                 .map_err(create_error)?,
         }
         let dir = self.shared.pod_dir(&self.uid).map_err(create_error)?;
+        let extras = options::of(&spec)?;
+        self.change_owners(&docker, &extras, &spec, &volumes)
+            .await?;
         let mounts_replicated = replicated::is_mounted_by(&spec, &volumes);
         let mut pinned = Vec::new();
         if mounts_replicated {
@@ -618,6 +649,7 @@ impl PodWorker {
             .await
             .map_err(create_error)??;
         mounts.extend(masks);
+        let devices = options::take_devices(&extras, &mut mounts)?;
         let image_user = match spec.security.group {
             Some(_) => images::user(&docker, &spec.image)
                 .await
@@ -637,6 +669,8 @@ impl PodWorker {
         );
         let mut body = body.map_err(create_error)?;
         body.host_config.get_or_insert_default().cgroup_parent = parent;
+        body.host_config.get_or_insert_default().devices = Some(devices);
+        options::unset_variables(&extras, &spec, &mut body);
         if mounts_replicated {
             let container_labels = body.labels.get_or_insert_default();
             container_labels.insert(labels::REPLICATED.into(), "true".into());

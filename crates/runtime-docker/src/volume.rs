@@ -401,7 +401,7 @@ fn volume_sub_path(
 }
 
 /// Resolves a subpath of a volume that containers can only read.
-fn projected_file(volume: &Path, sub_path: &str) -> Result<PathBuf, VolumeError> {
+pub(crate) fn projected_file(volume: &Path, sub_path: &str) -> Result<PathBuf, VolumeError> {
     let failed = |cause| VolumeError::SubPath {
         path: sub_path.to_owned(),
         cause,

@@ -78,10 +78,10 @@ pub(crate) fn find(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
     })
 }
 
-/// A headless Service often only gives a Job's pods their names, so nothing is wrong when they end.
+/// If a Service only gives a Job's pods their names, nothing is wrong when they end.
 fn with_completed_pods(service: Service<'_>) -> Finding {
     let cause = "All pods that the Service selects have completed, so it has no endpoints.";
-    if service.is_headless() {
+    if service.only_names_pods() {
         Finding::healthy(cause)
     } else {
         Finding::failing(cause)

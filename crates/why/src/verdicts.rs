@@ -96,5 +96,5 @@ pub(crate) fn unhealthy<'a>(
 
 /// Other Services often lack endpoints on purpose, such as the cluster's DNS or a Job's name.
 fn routes_to_pods(service: Service<'_>) -> bool {
-    !service.is_headless() && service.spec().selector().entries().next().is_some()
+    !service.only_names_pods() && service.spec().selector().entries().next().is_some()
 }

@@ -9,6 +9,7 @@ use super::{
     ObjectMeta, Pod, PodSpec, PodStatus, Service, ServicePort,
 };
 use crate::LabelSelector;
+use crate::annotations::compose::ALL_PORTS;
 use crate::workload::pod;
 
 /// The type of the condition that says whether a pod or a node can serve.
@@ -239,6 +240,12 @@ impl Service<'_> {
     /// Whether the Service has no cluster IP.
     pub fn is_headless(self) -> bool {
         self.spec().cluster_ip() == "None"
+    }
+
+    /// Whether the Service only gives its pods a name, under which they may use any port or none.
+    pub fn only_names_pods(self) -> bool {
+        let mut ports = self.spec().ports();
+        self.is_headless() || ports.any(|port| port.app_protocol() == Some(ALL_PORTS))
     }
 
     /// The selector for the Service's pods, or `None` if its endpoints are user-managed or it has

@@ -64,6 +64,7 @@ fn kind_of(name: &str) -> Option<&'static str> {
         | annotations::PLUGIN_INITIALIZED => Some(POD),
         _ if annotations::immutable().any(|known| known == name) => Some(POD),
         scale_to_zero::ANNOTATION | scale_to_zero::STOPPED_REPLICAS => Some("Deployment"),
+        annotations::compose::HOST_NAMES => Some("Service"),
         IMAGE_QUOTA_ANNOTATION => Some("Namespace"),
         ingress::SHARED_HOSTS => Some("IngressClass"),
         storage::DATABASE => Some("PersistentVolumeClaim"),

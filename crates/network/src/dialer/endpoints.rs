@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::annotations::compose::ALL_PORTS;
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
 use coracle_api::typed::{self, SERVICE_NAME_LABEL};
 use coracle_api::well_known::ZONE_LABEL;
@@ -180,6 +181,11 @@ impl Service {
     /// Returns the cluster IP. A headless Service has none.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.spec.cluster_ip.as_deref()?.parse().ok()
+    }
+
+    fn forwards_all_ports(&self) -> bool {
+        let mut ports = self.spec.ports.iter().flatten();
+        ports.any(|port| port.app_protocol.as_deref() == Some(ALL_PORTS))
     }
 
     fn affinity(&self) -> Option<Duration> {
@@ -409,8 +415,9 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
         |port: &&PortSpec| port.port == Some(to.port) && port.protocol() == Some(to.protocol);
     let port = spec.ports.iter().flatten().find(is_requested);
     let is_proxied = to.via == Via::Proxy && port.is_some();
-    let found = if to.port == ANY_PORT || spec.cluster_ip.as_deref() == Some("None") && !is_proxied
-    {
+    let is_headless = spec.cluster_ip.as_deref() == Some("None");
+    let is_passed_on = port.is_none() && service.forwards_all_ports();
+    let found = if to.port == ANY_PORT || is_passed_on || is_headless && !is_proxied {
         // Clients connect to the pods themselves: there is no port to translate.
         found(view, &to.service, |_| Some(to.port))
     } else {

@@ -11,6 +11,7 @@ use coracle_store::View;
 use serde_json::Value;
 
 use super::endpoints;
+use crate::dns::compose::service_named;
 use crate::dns::names::{CLUSTER_DOMAIN, Subject, subject};
 
 /// The maximum length of a chain of `ExternalName` Services.
@@ -73,6 +74,12 @@ fn hosts(pod: &Value, name: &str) -> Option<IpAddr> {
     } else {
         None
     }
+}
+
+/// Looks up a name among those of a pod's Compose project.
+pub(super) fn in_project(view: &View, pod: &Uid, name: &str) -> Option<Name> {
+    let service = service_named(view, view.by_uid(pod)?, name)?;
+    Some(Name::Service(service.key().clone()))
 }
 
 /// Resolves a name for a pod of this namespace.

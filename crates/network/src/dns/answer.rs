@@ -4,6 +4,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use coracle_api::ObjectKey;
+use coracle_api::resources::PODS;
 use coracle_runtime::ByteStream;
 use coracle_runtime::budget::Owner;
 use hickory_proto::op::ResponseCode;
@@ -12,7 +14,7 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use super::message::{self, Question, Read, Reply, Transport};
 use super::server::serve_stream;
 use super::zone;
-use crate::DataPlane;
+use crate::{DataPlane, dialer};
 
 /// The outcome of handling a packet locally.
 pub(super) enum Answered {
@@ -64,13 +66,14 @@ pub(super) fn answer_immediately(
     plane: &DataPlane,
     packet: &[u8],
     transport: Transport,
+    client: &Owner,
 ) -> Answered {
     let question = match message::read(packet, transport) {
         Read::Question(question) => question,
         Read::Reply(bytes) => return Answered::At(bytes),
         Read::Drop => return Answered::Never,
     };
-    match answer_locally(plane, &question) {
+    match answer_locally(plane, &question, client) {
         (reply, None) => question.reply(reply).map_or(Answered::Never, Answered::At),
         (reply, Some(name)) => Answered::UpstreamQuery(UpstreamQuery {
             question,
@@ -87,7 +90,7 @@ pub(crate) async fn answer(
     transport: Transport,
     client: &Owner,
 ) -> Option<Vec<u8>> {
-    match answer_immediately(plane, packet, transport) {
+    match answer_immediately(plane, packet, transport, client) {
         Answered::At(bytes) => Some(bytes),
         Answered::Never => None,
         Answered::UpstreamQuery(upstream_query) => upstream_query.answer(plane, client).await,
@@ -98,10 +101,19 @@ pub(crate) async fn answer(
 fn answer_locally(
     plane: &DataPlane,
     question: &Question,
+    client: &Owner,
 ) -> (Reply, Option<hickory_proto::rr::Name>) {
     let query = &question.query;
     let is_ours = |address: IpAddr| plane.is_in_cluster(address);
-    let found = zone::answer(&plane.view(), query.name(), query.query_type(), is_ours);
+    let view = plane.view();
+    let client = client.name();
+    let pod = view.object(&ObjectKey::new(PODS, &client.namespace, &client.name));
+    let in_project = pod.and_then(|pod| {
+        let address = dialer::own_address(plane, &view, pod.metadata().uid.as_ref()?);
+        zone::answer_in_project(&view, query.name(), query.query_type(), pod, address)
+    });
+    let found = in_project
+        .unwrap_or_else(|| zone::answer(&view, query.name(), query.query_type(), is_ours));
     let is_negative = found.answers.is_empty() && found.external.is_none();
     let reply = Reply {
         code: if found.no_name {

@@ -106,7 +106,8 @@ pub(crate) async fn serve_datagrams(
         let Ok((length, client)) = received else {
             continue;
         };
-        match answer_immediately(&plane, &buffer[..length], Transport::Udp) {
+        let owner = owner_at(&plane, client.ip());
+        match answer_immediately(&plane, &buffer[..length], Transport::Udp, &owner) {
             // If the send buffer is full, drop the response. UDP clients retry.
             Answered::At(reply) => drop(socket.try_send_to(&reply, client)),
             Answered::Never => {}
@@ -117,7 +118,6 @@ pub(crate) async fn serve_datagrams(
                 let plane = Arc::clone(&plane);
                 let socket = Arc::clone(&socket);
                 coracle_os::task::spawn(async move {
-                    let owner = owner_at(&plane, client.ip());
                     if let Some(reply) = upstream_query.answer(&plane, &owner).await {
                         let _ = socket.send_to(&reply, client).await;
                     }

@@ -3,14 +3,15 @@
 
 use std::net::IpAddr;
 
-use coracle_api::ObjectKey;
 use coracle_api::resources::{ENDPOINT_SLICES, NAMESPACES, SERVICES};
 use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_api::well_known::HEADLESS_LABEL;
+use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
+use super::compose::service_named;
 use super::names::{self, CLUSTER_DOMAIN, Subject};
 use crate::dialer::{self, Protocol, Published};
 
@@ -68,6 +69,25 @@ pub(crate) fn answer(
         return reverse(view, question, kind, address, is_ours(address));
     }
     follow(view, question, kind, 0)
+}
+
+/// Answers a pod's query for a name of its Compose project. Returns `None` for any other name.
+pub(super) fn answer_in_project(
+    view: &View,
+    question: &Name,
+    kind: RecordType,
+    pod: &Object,
+    pod_address: Option<IpAddr>,
+) -> Option<Answer> {
+    let named = service_named(view, pod, &text_of(question))?;
+    let found = dialer::service(view, named.key())?;
+    let mut selector = found.spec.selector.as_ref()?.iter();
+    let is_own = selector.all(|(label, value)| pod.metadata().labels.get(label) == Some(value));
+    // Programs such as Kafka listen on their own name, and no pod can bind a cluster IP.
+    if is_own && found.address().is_some() && kind == RecordType::A {
+        return Some(Answer::of(host(question, kind, pod_address)));
+    }
+    Some(service(view, question, kind, named.key()))
 }
 
 fn text_of(name: &Name) -> String {

@@ -1,6 +1,7 @@
 //! Translates sandboxes and containers into Docker's create requests.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 
 use bollard::models::{
     ContainerCreateBody, EndpointIpamConfig, EndpointSettings, HostConfig,
@@ -105,6 +106,9 @@ pub(crate) fn sandbox(
                 network
             }),
             port_bindings: Some(bindings),
+            dns: (!spaces.host_network).then(|| upstream_servers(sandbox)),
+            // This replaces the machine's options. With `ndots`, Docker forwards no bare names.
+            dns_options: (!spaces.host_network).then(|| vec!["edns0".into()]),
             ipc_mode: Some(if spaces.host_ipc {
                 "host".into()
             } else {
@@ -124,6 +128,24 @@ pub(crate) fn sandbox(
         }),
         ..ContainerCreateBody::default()
     }
+}
+
+/// Returns the servers behind Docker's resolver at 127.0.0.11, which many nginx configurations ask.
+/// Docker queries them from the pod's address.
+fn upstream_servers(sandbox: &Sandbox) -> Vec<String> {
+    // A loopback address could lead the resolver to itself.
+    let is_usable = |server: &&String| {
+        server
+            .parse::<IpAddr>()
+            .is_ok_and(|address| !address.is_loopback())
+    };
+    sandbox
+        .resolver
+        .nameservers
+        .iter()
+        .filter(is_usable)
+        .cloned()
+        .collect()
 }
 
 /// Builds the request for the container that keeps a pod's in-memory volumes mounted. `volumes`

@@ -1,0 +1,67 @@
+//! What a Compose file can say, and the fields of pods and Services cannot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path};
+
+use serde::{Deserialize, Serialize};
+
+/// The pod annotation with the [`ContainerOptions`], as JSON.
+pub const CONTAINER_OPTIONS: &str = "coracle.dev/container-options";
+/// The Service annotation with the names that lead the Compose pods of its namespace to it. They
+/// are in lower case, separated by commas, and may contain underscores and dots.
+pub const HOST_NAMES: &str = "coracle.dev/host-names";
+/// The `appProtocol` of a Service port that stands for all ports that the Service does not list.
+pub const ALL_PORTS: &str = "coracle.dev/all-ports";
+
+/// Settings for all Linux containers of a pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ContainerOptions {
+    /// The variables that a container does not inherit from its image.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unset_variables: BTreeSet<String>,
+    /// The owners of single files from Secrets and ConfigMaps, by mount path.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_owners: BTreeMap<String, FileOwner>,
+    /// The cgroup permissions, such as `rwm`, of the `hostPath` mounts that are devices, by mount
+    /// path.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<String, String>,
+    /// Whether `command` holds arguments instead of an entry point, so that a one-off command
+    /// replaces it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_entrypoint: bool,
+}
+
+impl ContainerOptions {
+    /// Parses the value of [`CONTAINER_OPTIONS`], if a pod has one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is not JSON of this shape.
+    pub fn parse(annotation: Option<&str>) -> Result<Self, InvalidOptions> {
+        serde_json::from_str(annotation.unwrap_or("{}")).map_err(InvalidOptions)
+    }
+}
+
+/// The value of [`CONTAINER_OPTIONS`] is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("the annotation {CONTAINER_OPTIONS} is invalid: {0}")]
+pub struct InvalidOptions(serde_json::Error);
+
+/// The owner of a file. The default is root.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FileOwner {
+    /// The user's ID.
+    pub user: u32,
+    /// The group's ID.
+    pub group: u32,
+}
+
+/// Whether a machine's path may be passed on as a device. Anywhere else, a container could have
+/// created the device file itself, such as one for the machine's disk.
+pub fn is_device_path(path: &Path) -> bool {
+    path.starts_with("/dev")
+        && !path.starts_with("/dev/shm")
+        && path.components().all(|part| part != Component::ParentDir)
+}
