@@ -9,6 +9,7 @@ mod crashes;
 mod crds;
 mod deletion;
 mod determinism;
+mod handover;
 mod jobs;
 mod machines;
 mod member_controllers;

@@ -68,7 +68,7 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     }
     let log_filter = match args.command {
         args::Command::Simulate(_) => command::simulate::LOG_FILTER,
-        _ => "warn,hickory_net=error,fuser=error",
+        _ => "warn,coracle::handover=info,hickory_net=error,fuser=error",
     };
     terminal::log(args.log_format, log_filter);
     raise_open_file_limit();

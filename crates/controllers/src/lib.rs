@@ -30,6 +30,7 @@ mod incident;
 mod networking;
 mod node_lifecycle;
 mod policy;
+mod relocation;
 mod service_account;
 mod storage;
 
@@ -42,7 +43,7 @@ pub use controller::{Action, Context, Controller, Outcome, Patch, Verb, Watch, W
 pub use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
 pub use execution::{ActionResult, Execution};
 pub use manager::{Manager, Work, WorkId};
-pub use node_lifecycle::replacement::needed_host_path;
+pub use node_lifecycle::replacement::{is_never_evicted, needed_host_path};
 pub use pod_index::PodIndex;
 pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};
@@ -102,5 +103,7 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(autoscaling::scale_to_zero::ScaleToZeroController::default()),
         Box::new(storage::replicated_volume::ReplicatedVolumeController::default()),
         Box::new(incident::IncidentController::default()),
+        Box::new(relocation::handover::HandoverController::default()),
+        Box::new(relocation::rebalance::RebalanceController::default()),
     ]
 }

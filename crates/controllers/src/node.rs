@@ -7,6 +7,7 @@ use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
 use coracle_api::json::list;
 use coracle_api::resources::NODES;
 use coracle_api::typed::{FromJson, List, READY};
+use coracle_api::well_known::{CONTROL_PLANE_ROLE, NODE_STOPPING, WORKER_ROLE};
 use coracle_api::workload::taint::Taint;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -21,6 +22,8 @@ pub(crate) struct NodeHealth {
     pub(crate) ready: String,
     /// Whether the node has a `NoExecute` taint.
     pub(crate) evicts: bool,
+    /// Whether the node has begun an orderly stop.
+    pub(crate) is_stopping: bool,
     /// Whether the node declares [`FEATURE_FAST_FAILOVER`].
     pub(crate) has_fast_failover: bool,
 }
@@ -44,11 +47,10 @@ impl From<Parts> for NodeHealth {
     fn from(node: Parts) -> Self {
         let spec = node.spec.unwrap_or_default();
         let status = node.status.unwrap_or_default();
+        let ready = List::from_json(&status.conditions).of_type(READY);
         Self {
-            ready: List::from_json(&status.conditions)
-                .of_type(READY)
-                .status()
-                .to_owned(),
+            ready: ready.status().to_owned(),
+            is_stopping: ready.reason() == NODE_STOPPING,
             evicts: List::from_json(&spec.taints).any(|taint: Taint| taint.effect == "NoExecute"),
             has_fast_failover: list(&status.declared_features)
                 .iter()
@@ -62,6 +64,12 @@ impl NodeHealth {
     pub(crate) fn under(view: &View, pod: &Object) -> Option<Arc<Self>> {
         view.typed(&node_key(pod)?)
     }
+}
+
+/// Whether a Node belongs to a full member or a worker. It needs no decoding.
+pub(crate) fn is_member_node(node: &Object) -> bool {
+    let labels = &node.metadata().labels;
+    labels.contains_key(CONTROL_PLANE_ROLE) || labels.contains_key(WORKER_ROLE)
 }
 
 /// The key of the node that a pod is bound to.

@@ -430,7 +430,7 @@ fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
         .iter()
         .filter(|(pressure, _)| node.status().conditions().of_type(pressure).is_true());
     desired.extend(pressures.map(|(_, key)| (*key, "NoSchedule")));
-    if node.spec().unschedulable() {
+    if node.spec().unschedulable() || node.is_stopping() {
         desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
     let ours = |key: &str, effect: &str| match key {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use coracle_api::cluster::quota::Usage;
 use coracle_api::resources::PODS;
 use coracle_api::typed::READY;
+use coracle_api::well_known::MOVING_ANNOTATION;
 use coracle_api::workload::pod::is_terminal;
 use coracle_api::{DecodeError, Object, Uid};
 use coracle_base::Timestamp;
@@ -217,6 +218,13 @@ impl PodEntry {
     /// Whether the pod has neither terminated nor been deleted.
     pub(crate) fn is_active(&self) -> bool {
         !self.is_terminating() && !self.pod.is_terminal()
+    }
+
+    /// Whether the pod is active, and waits for a replacement on another node.
+    pub(crate) fn is_moving(&self) -> bool {
+        let mark = self.pod.metadata.annotations.get(MOVING_ANNOTATION);
+        let is_own = |mark: &String| self.uid().is_some_and(|uid| uid.as_str() == mark);
+        mark.is_some_and(is_own) && self.is_active()
     }
 
     /// Whether the pod is being deleted.

@@ -43,6 +43,8 @@ pub(crate) struct Cohort {
     pub(crate) active: usize,
     /// The number of pods that have not terminated and are being deleted.
     pub(crate) terminating: usize,
+    /// The number of active pods that wait for a replacement.
+    pub(crate) moving: usize,
     /// The number of active pods that are ready.
     pub(crate) ready: usize,
     /// The same pods, counted by the time at which they became ready.
@@ -293,6 +295,9 @@ impl Cohort {
             return step(&mut self.terminating);
         }
         step(&mut self.active);
+        if entry.is_moving() {
+            step(&mut self.moving);
+        }
         if entry.pod.is_ready() {
             step(&mut self.ready);
             let since = entry.pod.ready_since();

@@ -4,6 +4,7 @@
 pub mod admission;
 pub(crate) mod autopilot;
 pub mod dependents;
+pub mod handover;
 pub mod join_token;
 pub(crate) mod members;
 mod peer_table;

@@ -117,6 +117,15 @@ impl Nodes {
         }
     }
 
+    /// Makes a node report that it stops soon. Returns `false` if the node is not running.
+    pub fn announce_stop(&self, node: &str) -> bool {
+        let message = NodeMessage::agent(node, Input::AnnounceStop);
+        let loops = self.loops.read();
+        loops
+            .get(node)
+            .is_some_and(|queue| queue.send(message).is_ok())
+    }
+
     /// Terminates a node's pods that have a claim, and waits for them to exit. Call it before the
     /// node's volumes stop, because many programs save their data only now.
     pub async fn stop_pods(&self, node: &str) -> Option<Unsaved> {

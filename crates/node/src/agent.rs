@@ -314,6 +314,7 @@ impl NodeAgent {
             }
             Input::CheckpointSaved(result) => self.checkpoint_saved(now, &result, out),
             Input::Response(id, response) => self.handle_response(now, id, &response, out),
+            Input::AnnounceStop => self.node.announce_stop(),
             Input::Shutdown => self.pods.shut_down(&mut context),
             Input::Tick => {}
         }

@@ -61,6 +61,9 @@ pub enum Input {
     /// A measurement of the machine, expected at least every two seconds. A node that receives none
     /// is never under pressure.
     Measured(Measurements),
+    /// The node stops soon, while others keep running. The agent says so in the Node's status, so
+    /// that the cluster moves its pods.
+    AnnounceStop,
     /// The node is about to stop. The agent terminates the pods that have a claim, so that they can
     /// save their data, and admits no more pods. Keep stepping it, and keep the volumes available,
     /// until [`crate::NodeAgent::has_stopped_pods`].

@@ -14,7 +14,7 @@ use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::NODES;
 use coracle_api::storage::{FEATURE_FUSE_VOLUMES, FEATURE_REPLICATED_VOLUMES};
 use coracle_api::typed::{Condition, Node, READY};
-use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, OS_LABEL};
+use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, NODE_STOPPING, OS_LABEL};
 use coracle_api::workload::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::{
     Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo,
@@ -134,6 +134,10 @@ pub(crate) struct NodeReport {
     /// The revision of the last watch event.
     watched: Revision,
     returning: Option<Returning>,
+    /// Whether the node has begun an orderly stop.
+    is_stopping: bool,
+    /// Whether the API says so, which it may do from before the node's start.
+    is_observed_stopping: bool,
     /// The health of each external runtime: its version, or why it is unavailable.
     runtimes: BTreeMap<RuntimeKind, Result<String, RuntimeError>>,
     /// The patch that aligns `allocatable` with `capacity` for extended resources that clients
@@ -186,6 +190,8 @@ impl Default for NodeReport {
             revision: Revision::default(),
             watched: Revision::default(),
             returning: None,
+            is_stopping: false,
+            is_observed_stopping: false,
             runtimes: BTreeMap::new(),
             advertised: BTreeMap::new(),
             unstated: Value::Null,
@@ -313,6 +319,13 @@ impl NodeReport {
         config
             .annotations
             .extend(value.map(|value| (CONTAINER_IMAGES.to_owned(), value)));
+    }
+
+    /// Reports that the node has begun an orderly stop.
+    pub(crate) fn announce_stop(&mut self) {
+        self.is_stopping = true;
+        self.report_again();
+        self.retry_now();
     }
 
     /// Marks the reported status as outdated.
@@ -542,6 +555,7 @@ impl NodeReport {
             let own = status(config, true, self, context.now.wall);
             self.unstated = followed::unstated(&own, &node["status"]);
         }
+        self.is_observed_stopping = Node(node).is_stopping();
         let status = Node(node).status();
         let observed = |one: Condition<'_>| {
             Some((
@@ -557,7 +571,8 @@ impl NodeReport {
                 .is_some_and(|(known, _)| known == status)
         };
         let ready = self.acknowledged == Some(true);
-        let same = is(READY, if ready { "True" } else { "False" });
+        let same = is(READY, if ready { "True" } else { "False" })
+            && self.is_observed_stopping == (ready && self.is_stopping);
         let unhealthy = |unhealthy| {
             is(
                 CONTAINER_RUNTIME_UNHEALTHY,
@@ -809,17 +824,19 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
             &message,
         ));
     }
+    let (reason, message) = if report.is_stopping {
+        (NODE_STOPPING, "node is shutting down")
+    } else {
+        ("KubeletReady", "kubelet is posting ready status")
+    };
     if !ready {
         let message = "[container runtime status check may not have completed yet]";
         conditions.push(condition(READY, "False", "KubeletNotReady", message));
     } else if !report.is_observed(READY, "True") {
+        conditions.push(condition(READY, "True", reason, message));
+    } else if report.is_observed_stopping != report.is_stopping {
         // A repeated `True` could overwrite an `Unknown` that the watch has not delivered yet.
-        conditions.push(condition(
-            READY,
-            "True",
-            "KubeletReady",
-            "kubelet is posting ready status",
-        ));
+        conditions.push(json!({"type": READY, "reason": reason, "message": message}));
     }
     let mut status = json!({
         "capacity": capacity,

@@ -2,7 +2,8 @@
 //! makes the handler's callouts.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use coracle_api::annotations::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
 use coracle_api::{Request, Response, Status};
@@ -12,6 +13,7 @@ use coracle_credentials::auth::Authenticator;
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::{Client, Credential, Keyring, TokenPublisher, Trust};
 use coracle_engine::credentials::KeyHolder;
+use coracle_engine::membership::handover::{Handover, HandoverStep};
 use coracle_engine::update::{Guarded, Update};
 use coracle_engine::worker::{Call, is_own_pod};
 use coracle_engine::{
@@ -38,6 +40,9 @@ use crate::extensions::Extensions;
 use crate::http::fair::Turn;
 use crate::http::faults::WebhookFaults;
 
+/// How often a stopping member looks whether its pods have moved.
+const HANDOVER_POLL: Duration = Duration::from_millis(20);
+
 /// Serves the requests of clients, nodes and controllers.
 #[derive(Debug)]
 pub struct ApiServer {
@@ -57,6 +62,8 @@ pub struct ApiServer {
     pub peers: Arc<Peers>,
     /// Set once the member is ready to stop.
     pub unsaved: tokio::sync::OnceCell<Vec<Unsaved>>,
+    /// The warning of a stop that has not moved all pods.
+    pub unmoved: OnceLock<String>,
 }
 
 /// Returns the requester for a client, whose writes depend on its credential.
@@ -140,27 +147,69 @@ impl ApiServer {
         Box::pin(list_volumes(view, &self.nodes.replicated, &self.peers))
     }
 
-    /// Prepares an orderly stop while the other members keep running. The pods that need this
-    /// member save their data, and then the others take over its volumes and its leadership.
+    /// Prepares an orderly stop while the other members keep running. They take over this member's
+    /// leadership, pods and volumes.
     pub fn hand_over(&self) -> BoxFuture<'_, Vec<Unsaved>> {
         self.prepare_stop_once(Box::pin(async {
-            let own_pods = self.nodes.stop_pods(&self.data_plane.node);
-            let mut unsaved = Vec::new();
+            // This comes first, so that one leader sees the handover through.
+            self.replica.hand_over().await;
+            // Saving does not wait for the moves, because a service manager may lose patience.
+            let ((), unsaved) = join(self.move_pods(), self.release_claims()).await;
             if let Some(host) = self.volume_host() {
-                let own = async {
-                    unsaved.extend(own_pods.await);
-                    unsaved.extend(host.stop_writing().await);
-                };
-                let others = host.wait_for_dependents(&self.replica, &self.nodes.replicated);
-                let ((), of_others) = join(own, others).await;
-                unsaved.extend(of_others);
                 host.hand_over().await;
-            } else {
-                unsaved.extend(own_pods.await);
             }
+            // Another stopping member may have passed the leadership back.
             self.replica.hand_over().await;
             unsaved
         }))
+    }
+
+    /// Announces the stop, and waits for a limited time until the pods without claims have moved.
+    async fn move_pods(&self) {
+        let node = &self.data_plane.node;
+        let started = tokio::time::Instant::now();
+        let next_step = || {
+            let handover = Handover {
+                node,
+                has_lost_quorum: self.replica.quorum_loss().is_some(),
+                waited: started.elapsed(),
+            };
+            handover.next_step(&self.replica.local_view())
+        };
+        if matches!(next_step(), HandoverStep::Wait(_)) && !self.nodes.announce_stop(node) {
+            return;
+        }
+        let mut logged = None;
+        while !self.replica.shutdown.is_cancelled() {
+            match next_step() {
+                HandoverStep::Wait(Some(progress)) if logged.as_ref() != Some(&progress) => {
+                    tracing::info!(target: "coracle::handover", "{node}: {progress}");
+                    logged = Some(progress);
+                }
+                HandoverStep::Wait(_) => tokio::time::sleep(HANDOVER_POLL).await,
+                HandoverStep::Stop(None) => return,
+                HandoverStep::Stop(Some(message)) => {
+                    let warning = self.unmoved.get_or_init(|| format!("{node}: {message}"));
+                    tracing::warn!("{warning}");
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Lets the pods that need this member save their data, and gives up the volumes that it writes.
+    async fn release_claims(&self) -> Vec<Unsaved> {
+        let own_pods = self.nodes.stop_pods(&self.data_plane.node);
+        let Some(host) = self.volume_host() else {
+            return Vec::from_iter(own_pods.await);
+        };
+        let own = async {
+            let late = own_pods.await;
+            late.into_iter().chain(host.stop_writing().await)
+        };
+        let others = host.wait_for_dependents(&self.replica, &self.nodes.replicated);
+        let (own, of_others) = join(own, others).await;
+        own.chain(of_others).collect()
     }
 
     /// Prepares an orderly stop of all members, in which none takes over from another.

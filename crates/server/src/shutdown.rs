@@ -89,27 +89,26 @@ impl Stop {
         peer: &MemberRecord,
     ) -> Result<StopReport, Status> {
         let failed = |error| Status::bad_request(not_stopped(peer, &error));
-        let problems = match self.call(network, peer.id, PrepareShutdown).await {
+        match self.call(network, peer.id, PrepareShutdown).await {
             // An earlier version, or the user's role, may have only the second route.
             Err(error @ PeerError::Refused(status)) => {
-                let mut problems = self
+                let mut report = self
                     .call(network, peer.id, Shutdown)
                     .await
                     .map_err(failed)?;
                 if status != StatusCode::NOT_FOUND {
-                    problems.push(format!(
+                    report.problems.push(format!(
                         "the member does not report whether its pods have saved their data: {error}"
                     ));
                 }
-                problems
+                Ok(report)
             }
             prepared => {
-                let problems = prepared.map_err(failed)?;
+                let report = prepared.map_err(failed)?;
                 self.end(network, peer.id).await.map_err(failed)?;
-                problems
+                Ok(report)
             }
-        };
-        Ok(StopReport { problems })
+        }
     }
 
     /// Runs `steps` in a task of their own, and stops the process at most `wait` after them.
@@ -122,8 +121,9 @@ impl Stop {
         let stop = self.clone();
         spawn(async move {
             let problems = steps(&stop).await;
+            let warnings = Vec::from_iter(stop.api.unmoved.get().cloned());
             // The client may have gone away.
-            let _ = reply.send(StopReport { problems });
+            let _ = reply.send(StopReport { problems, warnings });
             let _ = timeout(wait, stop.supervisor.process.cancelled()).await;
             stop.supervisor.stop_process();
         });
@@ -163,7 +163,7 @@ impl Stop {
         for (peer, outcome) in peers.iter().zip(outcomes) {
             let name = &peer.name;
             match outcome {
-                Ok(own) => {
+                Ok(StopReport { problems: own, .. }) => {
                     problems.extend(own.iter().map(|problem| format!("{name}: {problem}")));
                     ending.push(async move {
                         let error = self.end(network, peer.id).await.err()?;
@@ -193,13 +193,13 @@ impl Stop {
             .map_err(|_| PeerError::Running)
     }
 
-    /// Calls a route of another member as the client, and returns the problems in its response.
+    /// Calls a route of another member as the client, and returns its report.
     fn call<'a>(
         &'a self,
         network: &'a Network,
         peer: MemberId,
         operation: impl Operation<Parameters = ()>,
-    ) -> BoxFuture<'a, Result<Vec<String>, PeerError>> {
+    ) -> BoxFuture<'a, Result<StopReport, PeerError>> {
         let request = http::Request::post(operation.target(&())).body(());
         let (mut parts, ()) = request.expect("a route's path is valid").into_parts();
         let exchange = async move {
@@ -210,12 +210,12 @@ impl Stop {
             }
             let body = axum::body::to_bytes(response.into_body(), JSON_BYTES_MAX).await;
             let report = body.ok().and_then(|it| serde_json::from_slice(&it).ok());
-            let StopReport { mut problems } = report.ok_or(PeerError::Malformed)?;
+            let mut report: StopReport = report.ok_or(PeerError::Malformed)?;
             // A worker must not control the client's terminal.
-            for problem in &mut problems {
-                problem.retain(|letter| !letter.is_control());
+            for message in report.problems.iter_mut().chain(&mut report.warnings) {
+                message.retain(|letter| !letter.is_control());
             }
-            Ok(problems)
+            Ok(report)
         };
         Box::pin(async {
             timeout(PREPARE_WAIT, exchange)

@@ -9,6 +9,7 @@ use coracle_api::storage::{MOVE, MOVE_FAILED, Move};
 use coracle_base::Instant;
 use coracle_engine::Input;
 use coracle_engine::membership::dependents::SAVE_WAIT;
+use coracle_engine::membership::handover::MOVE_WAIT;
 use coracle_node::SHUTDOWN_GRACE_MAX;
 use coracle_raft::MemberId;
 use coracle_volume::placement::{COPIES, NodeState, Observed};
@@ -35,12 +36,16 @@ impl TestCluster {
         }
     }
 
-    /// Stops a member in the order of `coracle down`: its pods, its volumes, and its leadership.
-    pub(crate) fn shut_down(&mut self, member: MemberId) {
+    /// Stops a member in the order of `coracle down`: its leadership, its pods, and its volumes.
+    pub fn shut_down(&mut self, member: MemberId) {
         let m = self.world.index_of(member);
         // A paused process handles the signal when it resumes.
         self.run_until(|c| !c.world.members[m].is_behind(c.world.now.mono));
+        self.pass_leadership(m);
         let announced = self.world.now.mono;
+        if self.world.awaits_moves(m, announced) {
+            self.world.announce_node_stop(m);
+        }
         self.world.announce_stop(m);
         if self.world.has_mutation(Mutation::VolumesStopFirst) {
             self.stop_volumes(m, announced);
@@ -50,11 +55,15 @@ impl TestCluster {
             self.stop_pods(m);
             self.stop_volumes(m, announced);
         }
-        self.world.send_input(m, Input::HandOver);
-        self.wait_at_most(HAND_OVER_WAIT, |world| !world.members[m].leads());
+        self.pass_leadership(m);
         self.world.save_final_checkpoint(m);
         self.world.close_copies(m);
         self.world.stop_member(m);
+    }
+
+    fn pass_leadership(&mut self, m: usize) {
+        self.world.send_input(m, Input::HandOver);
+        self.wait_at_most(HAND_OVER_WAIT, |world| !world.members[m].leads());
     }
 
     fn stop_pods(&mut self, m: usize) {
@@ -67,6 +76,7 @@ impl TestCluster {
         self.wait_at_most(FLUSH_WAIT, |world| world.are_copies_flushed(m));
         self.world.stop_writing(m);
         self.wait_at_most(SAVE_WAIT, |world| !world.has_dependents(m, announced));
+        self.wait_at_most(MOVE_WAIT, |world| !world.awaits_moves(m, announced));
         self.world.hand_over_copies(m);
         self.wait_at_most(HAND_OVER_WAIT, |world| world.have_copies_handed_over(m));
         self.wait_at_most(DEMOTION_WAIT, |world| !world.is_needed_by_a_primary(m));

@@ -126,6 +126,9 @@ pub(crate) fn find(view: &AuthorizedView<'_>, node: Node<'_>) -> Finding {
     if !node.ready().exists() {
         return Finding::waiting(format!("Node {name} has not reported its status yet."));
     }
+    if node.is_stopping() {
+        return Finding::waiting(format!("Node {name} is stopping, and hands over its pods."));
+    }
     if node.spec().unschedulable() {
         return Finding::waiting(format!("Node {name} is cordoned and accepts no new pods.")).run(
             "Uncordon it.",

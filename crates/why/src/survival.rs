@@ -10,10 +10,9 @@ use std::sync::Arc;
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS, kind_of};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::workload::pod::is_terminal;
-use coracle_api::workload::taint::{Taint, UNREACHABLE, tolerations_of};
 use coracle_api::{Object, ObjectKey, storage};
 use coracle_controllers::scope::Owner;
-use coracle_controllers::{Obstacle, needed_host_path, obstacle_to_replacing};
+use coracle_controllers::{Obstacle, is_never_evicted, needed_host_path, obstacle_to_replacing};
 use coracle_scheduler::{Forecast, Misfit, lasting_claims};
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
@@ -308,15 +307,7 @@ impl Cluster<'_> {
         if pod.object.metadata().controller()?.kind == "StatefulSet" {
             return Some(Cause::StatefulSet);
         }
-        let taint = Taint {
-            key: UNREACHABLE.into(),
-            effect: "NoExecute".into(),
-            ..Taint::default()
-        };
-        let tolerations = tolerations_of(pod.object);
-        let stays =
-            taint.is_tolerated(&tolerations) && taint.toleration_seconds(&tolerations).is_none();
-        stays.then_some(Cause::NeverEvicted)
+        is_never_evicted(pod.object).then_some(Cause::NeverEvicted)
     }
 }
 

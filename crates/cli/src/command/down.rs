@@ -3,11 +3,14 @@
 
 mod resolve;
 
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use coracle_api::typed::Node;
+use coracle_api::well_known::PODS_MOVED;
 use coracle_disk::DirectoryRecord;
 use coracle_routes::table::{PrepareClusterShutdown, PrepareShutdown, Shutdown};
 use coracle_routes::types::StopReport;
@@ -26,6 +29,8 @@ pub(super) use resolve::command;
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long it may take to prepare its stop. Its own time limits add up to less.
 const PREPARE_TIMEOUT: Duration = Duration::from_mins(2);
+/// The pause after the progress could not be read.
+const PROGRESS_RETRY: Duration = Duration::from_millis(100);
 
 /// The members that a command stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,7 +169,7 @@ pub(super) async fn stop(
     Ok(problems)
 }
 
-/// Waits until the pods have saved their data.
+/// Waits until the pods have moved or saved their data.
 async fn prepare(connection: &Connection, scope: Scope) -> Result<Vec<String>> {
     let preparing = async {
         if scope == Scope::Cluster {
@@ -173,10 +178,49 @@ async fn prepare(connection: &Connection, scope: Scope) -> Result<Vec<String>> {
         let response = connection.call_unchecked(PrepareShutdown, &(), &()).await?;
         report_of(response)
     };
-    let report = tokio::time::timeout(PREPARE_TIMEOUT, preparing)
+    let report = tokio::time::timeout(PREPARE_TIMEOUT, with_progress(connection, preparing))
         .await
         .context("the member has not said whether its pods have saved their data")??;
     Ok(report.problems)
+}
+
+/// Waits for the report of a stop, shows which pods are moving meanwhile, and prints its warnings.
+pub(super) async fn with_progress(
+    connection: &Connection,
+    stopping: impl Future<Output = Result<StopReport>>,
+) -> Result<StopReport> {
+    let report = tokio::select! {
+        report = stopping => report?,
+        never = show_moves(connection) => match never {},
+    };
+    for warning in &report.warnings {
+        note(&format!("warning: {warning}"));
+    }
+    Ok(report)
+}
+
+async fn show_moves(connection: &Connection) -> Infallible {
+    let mut nodes = connection.watch("/api/v1/nodes");
+    let mut shown = Vec::new();
+    loop {
+        // The watch retries by itself, and the stop does not depend on it.
+        if nodes.changed().await.is_err() {
+            tokio::time::sleep(PROGRESS_RETRY).await;
+        }
+        let nodes = nodes.objects().iter().map(Node);
+        let lines: Vec<String> = nodes.filter_map(progress_of).collect();
+        for line in lines.iter().filter(|line| !shown.contains(*line)) {
+            note(line);
+        }
+        shown = lines;
+    }
+}
+
+fn progress_of(node: Node<'_>) -> Option<String> {
+    let moved = node.status().conditions().of_type(PODS_MOVED);
+    // A worker can write its own conditions, and must not control the terminal.
+    let message = moved.message().replace(char::is_control, "");
+    (moved.status() == "False").then(|| format!("{}: {message}", node.metadata().name()))
 }
 
 fn report_of(response: Response<Bytes>) -> Result<StopReport> {
@@ -187,6 +231,7 @@ fn report_of(response: Response<Bytes>) -> Result<StopReport> {
         | StatusCode::FORBIDDEN
         | StatusCode::SERVICE_UNAVAILABLE) => Ok(StopReport {
             problems: vec![format!("{UNKNOWN}: it responds with {status}")],
+            warnings: Vec::new(),
         }),
         _ => connection::decode::<PrepareShutdown>(response),
     }

@@ -43,7 +43,8 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             let selector = one.selector;
             let connection = connection::connect(&selector).await?;
             warn_of_stop(&connection, id).await?;
-            let report = connection.call(StopMember, &named(id), &()).await?;
+            let stopping = async { connection.call(StopMember, &named(id), &()).await };
+            let report = super::down::with_progress(&connection, stopping).await?;
             crate::failure::if_any(&report.problems)?;
             let message = format!("member {id} did not stop");
             until_changed(&connection, id, &message, |member| !member.is_running()).await?;

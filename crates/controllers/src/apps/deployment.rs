@@ -26,6 +26,8 @@ mod rollout;
 mod scale;
 mod status;
 
+pub(crate) use self::rollout::surge_and_unavailable;
+
 #[derive(Debug, Default)]
 pub(crate) struct DeploymentController;
 
@@ -234,7 +236,7 @@ impl<'a> Rollout<'a> {
         sets: Vec<ReplicaSet>,
     ) -> Self {
         let replicas = Workload(value).spec().replicas().unwrap_or(1);
-        let (max_surge, max_unavailable) = rollout::surge_and_unavailable(value, replicas);
+        let (max_surge, max_unavailable) = surge_and_unavailable(value, replicas);
         let new = sets
             .iter()
             .position(|set| revision::same_template(&set.value, value));

@@ -5,10 +5,10 @@ use std::time::Duration;
 use coracle_api::resources::{
     PODS, REPLICA_SET, REPLICA_SETS, REPLICATION_CONTROLLER, REPLICATION_CONTROLLERS,
 };
-use coracle_api::typed::Workload;
 use coracle_api::{Gvk, ObjectKey};
 use coracle_base::{Instant, LookupMap, Rng};
 
+use self::moves::{MOVE_CHECK_INTERVAL, MOVE_TIME_MAX};
 use self::status::Counts;
 use self::surplus::Ranking;
 use crate::manager::ACTIONS_MAX;
@@ -17,6 +17,7 @@ use crate::pod::PodEntry;
 use crate::workload::{Batches, Hold, Owner, REST_PER_POD, owners_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
+mod moves;
 mod status;
 mod surplus;
 
@@ -32,6 +33,8 @@ struct Progress {
     ranking: Ranking,
     /// The time after which the status is sent ahead of a full batch.
     status_due: Instant,
+    /// Since when moving pods have waited for the next replacement.
+    moving_since: Option<Instant>,
 }
 
 /// The controller of ReplicaSets, or of ReplicationControllers.
@@ -125,19 +128,27 @@ impl Controller for ReplicaSetController {
         }
         let held = held.map(|(wait, _)| wait);
         let counts = Counts::of(context, object, &value);
+        let now = context.now.mono;
+        if counts.moving == 0 {
+            progress.moving_since = None;
+        } else if now >= *progress.moving_since.get_or_insert(now) + MOVE_TIME_MAX {
+            actions.extend(moves::cancel(context, &set));
+        }
+        let awaits_exit = moves::awaits_exit(context, &set, &counts);
+        let move_check = (awaits_exit || counts.moving > 0).then_some(MOVE_CHECK_INTERVAL);
         let before_scaling = actions.len();
         let scaled = !object.is_terminating()
             && scale(
                 &set,
                 context,
                 &counts,
-                held.is_some(),
+                held.is_some() || awaits_exit,
                 progress,
                 &mut self.rng,
                 &mut actions,
             );
         let status = status::of(context, object, &value, &counts);
-        let requeue_after = [counts.next, held].into_iter().flatten().min();
+        let requeue_after = [counts.next, held, move_check].into_iter().flatten().min();
         // A full batch and its Events leave no room for the status, so an overdue status goes
         // first.
         let is_overdue = actions.len() >= ACTIONS_MAX && context.now.mono >= progress.status_due;
@@ -175,12 +186,21 @@ fn scale(
     counts: &Counts,
     is_held: bool,
     Progress {
-        batches, ranking, ..
+        batches,
+        ranking,
+        moving_since,
+        ..
     }: &mut Progress,
     rng: &mut Rng,
     actions: &mut Vec<Action>,
 ) -> bool {
-    let desired = usize::try_from(Workload(set.value).spec().replicas().unwrap_or(1)).unwrap_or(0);
+    let replaced = moves::replaced(context, set, counts);
+    if !replaced.is_empty() {
+        *moving_since = None;
+        batches.delete(&replaced, context.refusals, actions);
+        return true;
+    }
+    let desired = counts.desired;
     if counts.active == desired {
         batches.reset();
         return false;

@@ -10,6 +10,7 @@ use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::{Container, Job, Pod};
 use coracle_api::well_known::HOSTNAME_LABEL;
 use coracle_api::workload::pod::is_terminal;
+use coracle_api::workload::taint::{Taint, UNREACHABLE, tolerations_of};
 use coracle_api::{Fields, Object, ObjectKey, Revision};
 use coracle_base::Instant;
 use coracle_scheduler::{Forecast, Misfit};
@@ -119,6 +120,17 @@ fn own_tie(view: &View, pod: &Object) -> Option<Tie> {
     needed_host_path(pod)
         .filter(|_| has_started(pod))
         .map(Tie::HostPath)
+}
+
+/// Whether a pod tolerates an unreachable node without a time limit.
+pub fn is_never_evicted(pod: &Object) -> bool {
+    let taint = Taint {
+        key: UNREACHABLE.into(),
+        effect: "NoExecute".into(),
+        ..Taint::default()
+    };
+    let tolerations = tolerations_of(pod);
+    taint.is_tolerated(&tolerations) && taint.toleration_seconds(&tolerations).is_none()
 }
 
 /// Returns a path of the machine that a pod writes to or is pinned for. Any other, such as

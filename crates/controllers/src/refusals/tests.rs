@@ -15,6 +15,7 @@ const WHY: &str = "the policy says no";
 const WIDGETS: &str = r#"crd/widgets.example.com spec={"scope":"Namespaced","names":{"kind":"Widget","plural":"widgets"},"versions":[{"name":"v1","served":true,"storage":true}]}"#;
 const ESTABLISHED: &str = r#"status={"acceptedNames":{"kind":"Widget"},"conditions":[{"type":"Established","status":"True"}]}"#;
 const COMPLETE: &str = r#"status.conditions=[{"type":"Complete","status":"True","lastTransitionTime":"2026-11-22T10:00:00Z"}]"#;
+const MEMBER: &str = r#"label=node-role.kubernetes.io/worker: status.allocatable={"pods":"9"} status.declaredFeatures=["CoracleFastFailover"]"#;
 const LONG_AGO: &str = "metadata.uid=old metadata.creationTimestamp=2026-01-01T00:00:00Z";
 const EVERY_MINUTE: &str = r#"spec.schedule="*\u0020*\u0020*\u0020*\u0020*""#;
 
@@ -90,6 +91,17 @@ fn scenarios() -> Vec<(&'static str, String)> {
         ("replicated-volume-controller", r#"node/a Ready=True label=node-role.kubernetes.io/control-plane: status.declaredFeatures=["CoracleReplicatedVolumes"]
             pv/v spec.csi={"driver":"replicated.coracle.dev","volumeHandle":"v"}"#.into()),
         ("incident-controller", "pod/p phase=Failed status.reason=Evicted".into()),
+        ("handover-controller", format!(r#"node/a {MEMBER} status.conditions=[{{"type":"Ready","status":"True","reason":"NodeStopping"}}] spec.taints=[{{"key":"node.kubernetes.io/unschedulable","effect":"NoSchedule"}}]
+            node/b {MEMBER} Ready=True
+            rs/web replicas=2
+            pod/p owner=rs/web nodeName=a ready=true
+            pod/q owner=rs/web nodeName=a"#)),
+        ("rebalance-controller", format!("node/a {MEMBER} Ready=True spec.unschedulable=true
+            node/b {MEMBER} Ready=True
+            node/c {MEMBER} Ready=True
+            rs/web replicas=2
+            pod/p owner=rs/web nodeName=a ready=true
+            pod/q owner=rs/web nodeName=a ready=true")),
     ]
 }
 
@@ -383,6 +395,13 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
             holds back event CopyPlaced
         incident-controller
           create Event/incident.uid-1.pod: the log
+        handover-controller
+          delete Pod/q: FailedDelete
+          patch Pod/p: FailedUpdate
+          status Node/a: FailedUpdate
+        rebalance-controller
+          patch Pod/p: the log
+            holds back event Moving
     "#]].assert_eq(&table);
     assert_eq!(faults, [""; 0]);
 }

@@ -425,6 +425,16 @@ impl Pods {
             return;
         };
         if self.shutdown.is_some() {
+            // A pod that was bound at the last moment must be able to leave, and starts nothing.
+            let is_deleted = |uid: &Uid, pod: &mut Arc<PodView>| {
+                pod.object.is_terminating() && self.saved.iter().all(|saved| saved.uid != *uid)
+            };
+            for (uid, pod) in self.arrived.extract_if(.., is_deleted) {
+                let worker = PodWorker::new(pod, None, existing, context);
+                self.readers.add(&worker);
+                self.workers.insert(uid.clone(), Box::new(worker));
+                self.touched.insert(uid);
+            }
             return;
         }
         if !self.synced && self.offline_at > context.now.mono {

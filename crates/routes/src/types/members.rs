@@ -125,6 +125,8 @@ pub struct FoundMember {
 pub struct StopReport {
     /// A message for each claim whose data was not saved, and for each member that may still run.
     pub problems: Vec<String>,
+    /// Messages about pods that have not moved to another machine.
+    pub warnings: Vec<String>,
 }
 
 /// The consequences of removing a member.

@@ -179,6 +179,22 @@ impl<'a> Forecast<'a> {
         }))
     }
 
+    /// Returns the node that one more replica of a pod without claims would get.
+    pub fn node_for_replica(&mut self, pod: &Object) -> Option<Arc<str>> {
+        let replica = Arc::new(PodInfo {
+            node_name: String::new(),
+            ..PodInfo::of(pod, &mut self.scheduler.shared)?
+        });
+        self.scheduler
+            .find(
+                self.view,
+                &replica,
+                &Volumes::default(),
+                &mut Rng::seeded(0),
+            )
+            .ok()
+    }
+
     /// Whether no registry serves an image, and only lost nodes have a copy.
     fn is_lost(&self, image: &str) -> bool {
         let name = canonical_image_name(image).ok();

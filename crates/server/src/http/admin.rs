@@ -197,7 +197,10 @@ pub(super) async fn stop_member(
         let (reply, problems) = tokio::sync::oneshot::channel();
         send_order(server, MemberCommand::Stop(member.id, reply), &member)?;
         return match tokio::time::timeout(PREPARE_WAIT, problems).await {
-            Ok(Ok(problems)) => Ok(StopReport { problems }),
+            Ok(Ok(problems)) => Ok(StopReport {
+                problems,
+                ..StopReport::default()
+            }),
             _ => Err(Status::bad_request(
                 "the host process has not stopped the member",
             )),

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{PODS, REPLICA_SETS};
-use coracle_api::{Object, Uid};
+use coracle_api::well_known::MOVING_ANNOTATION;
+use coracle_api::{Fields, Object, Uid};
 use coracle_base::Instant;
 use coracle_store::{Change, View};
 
@@ -79,7 +80,7 @@ impl ReplicaLimits {
             .fold(desired.now, u64::max);
         let active = view
             .owned_by(&owner.uid)
-            .filter(|pod| is_active(pod))
+            .filter(|pod| is_active(pod) && !is_moving(pod))
             .count() as u64;
         if active > most {
             let violation = format!(
@@ -93,6 +94,13 @@ impl ReplicaLimits {
         }
         Ok(())
     }
+}
+
+/// Whether a pod waits for its replacement, which takes its place in the count.
+fn is_moving(pod: &Object) -> bool {
+    const ANNOTATIONS: Fields = Fields::Only(&[("annotations", Fields::All)]);
+    let pod = pod.fields(Fields::Only(&[("metadata", ANNOTATIONS)]));
+    pod["metadata"]["annotations"][MOVING_ANNOTATION].is_string()
 }
 
 fn replicas_of(set: &Object) -> u64 {

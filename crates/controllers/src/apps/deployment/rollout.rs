@@ -9,7 +9,7 @@ use crate::workload::share;
 /// Returns `maxSurge` and `maxUnavailable` as numbers of pods. A percentage is rounded up for the
 /// first and down for the second. Without surge, at least one pod may be unavailable, or the
 /// rollout could never progress.
-pub(super) fn surge_and_unavailable(deployment: &Value, replicas: i64) -> (i64, i64) {
+pub(crate) fn surge_and_unavailable(deployment: &Value, replicas: i64) -> (i64, i64) {
     if recreates(deployment) {
         return (0, 0);
     }

@@ -16,12 +16,17 @@ use crate::{Action, Context, Failure};
 /// The pod counts of a set.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
+    /// `spec.replicas`.
+    pub(super) replicas: usize,
+    /// The replicas, and a replacement for each of them that is moving.
+    pub(super) desired: usize,
     pub(super) all: usize,
     pub(super) active: usize,
     pub(super) available: usize,
     labeled: usize,
     ready: usize,
-    terminating: usize,
+    pub(super) terminating: usize,
+    pub(super) moving: usize,
     /// The time until the next pod becomes available through `minReadySeconds` alone.
     pub(super) next: Option<Duration>,
 }
@@ -42,10 +47,14 @@ impl Counts {
             } else {
                 0
             };
+            counts.moving += cohort.moving;
             counts.ready += cohort.ready;
             counts.terminating += cohort.terminating;
             counts.next = counts.next.into_iter().chain(next).min();
         }
+        let replicas = Workload(value).spec().replicas().unwrap_or(1);
+        counts.replicas = usize::try_from(replicas).unwrap_or(0);
+        counts.desired = counts.replicas + counts.moving.min(counts.replicas);
         counts
     }
 }
@@ -59,7 +68,7 @@ pub(super) fn of(
 ) -> Option<Action> {
     let now = context.now.wall;
     let mut conditions = conditions_of(value);
-    let is_off = counts.active as i64 != Workload(value).spec().replicas().unwrap_or(1);
+    let is_off = counts.active != counts.desired;
     let failure = context
         .refusals
         .last()

@@ -10,6 +10,7 @@ use std::time::Duration;
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{DATABASE, RELEASE_COPIES, REPLICATED_CLASS};
 use coracle_api::typed::PersistentVolume;
+use coracle_api::typed::Pod;
 use coracle_base::Rng;
 use coracle_volume::placement::COPIES;
 use serde_json::json;
@@ -23,6 +24,8 @@ use crate::{Class, MemberId, Propagation, Script, Side, TestCluster, Wants, Who}
 const SEED_SALT: u64 = 0x636c_6169_6d73;
 /// The number of incidents in a drill.
 const INCIDENTS: usize = 2;
+/// The size of the Deployment without a claim that a shutdown must move.
+const WEB_REPLICAS: usize = 2;
 /// How long a claim may take to recover. That is enough to notice a dead node, but not to evict its
 /// pods, which a failover must not wait for.
 const PROGRESS_MAX: Duration = Duration::from_mins(2);
@@ -151,6 +154,14 @@ impl fmt::Display for ClaimDrill {
     }
 }
 
+/// Counts the ready pods without a claim on all nodes but one.
+fn web_pods_beside(c: &TestCluster, node: &str) -> usize {
+    let pods = c.view().list(&PODS, None);
+    pods.filter(|pod| pod.key().name.starts_with("web-") && !pod.is_terminating())
+        .filter(|pod| pod.attribute("spec.nodeName") != node && Pod(&pod.value(None)).is_ready())
+        .count()
+}
+
 // The incidents.
 impl ClaimRun<'_> {
     fn lose_a_machine(&mut self) {
@@ -178,6 +189,12 @@ impl ClaimRun<'_> {
     }
 
     fn shut_down_a_machine(&mut self) {
+        self.run
+            .c
+            .apply(&format!("deployment/web replicas={WEB_REPLICAS}"));
+        self.wait_until("the stateless pods are ready", |c| {
+            web_pods_beside(c, "") == WEB_REPLICAS
+        });
         let claim = self.run.pick(&self.claims);
         let volume = self.run.c.replicated_volume(&claim).unwrap_or_default();
         let mut writers = self.run.c.member_ids();
@@ -194,6 +211,13 @@ impl ClaimRun<'_> {
         }
         let is_spare = self.is_spare(member);
         self.run.c.shut_down_without_loss(&[member]);
+        if all.len() > 1 {
+            let moved = web_pods_beside(&self.run.c, &self.run.c.node_of(member));
+            assert!(
+                moved >= WEB_REPLICAS,
+                "a member has stopped before its pods had moved"
+            );
+        }
         if is_spare && self.run.coin() {
             self.wait_for_writes(&self.claims.clone());
         }

@@ -6,7 +6,9 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use coracle_api::well_known::CONTROL_PLANE_ROLE;
+use coracle_base::Instant;
 use coracle_engine::NodeSetInput;
+use coracle_engine::membership::handover::{Handover, HandoverStep};
 use coracle_node::{Input, NodeAgent, NodeConfig, RuntimeFeature};
 use coracle_runtime::{RuntimeCommand, RuntimeEvent, VolumeSource};
 use serde_json::json;
@@ -63,6 +65,23 @@ impl World {
             self.storage_stopped(m);
         }
         self.volume_host_stopped(m);
+    }
+
+    pub(crate) fn announce_node_stop(&mut self, m: usize) {
+        self.step_node(&self.members[m].name(), Input::AnnounceStop);
+    }
+
+    /// Whether a stopping member still waits for its pods to move.
+    pub(crate) fn awaits_moves(&self, m: usize, announced: Instant) -> bool {
+        let member = &self.members[m];
+        let handover = Handover {
+            node: &member.name(),
+            // A simulated member without a majority runs into the time limits instead.
+            has_lost_quorum: false,
+            waited: self.now.mono.saturating_since(announced),
+        };
+        let step = member.serving_view().map(|view| handover.next_step(view));
+        matches!(step, Some(HandoverStep::Wait(_)))
     }
 
     pub(crate) fn begin_node_shutdown(&mut self, m: usize) {

@@ -1,0 +1,264 @@
+//! Moves the pods of a stopping node, and reports the progress in its condition [`PODS_MOVED`].
+//!
+//! Pods with claims are left alone. Their node stops them, so that they save their data even
+//! without a leader, and a replicated claim then fails over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_api::resources::{NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
+use coracle_api::storage::claims_of;
+use coracle_api::typed::{AnyObject, Node};
+use coracle_api::well_known::PODS_MOVED;
+use coracle_api::workload::taint::{Taint, UNSCHEDULABLE, tolerations_of};
+use coracle_api::{Object, ObjectKey};
+use coracle_scheduler::Forecast;
+use coracle_store::View;
+use serde_json::json;
+
+use super::{allowed_surge, begin_move, controller_of, count_pods, replicas_of};
+use crate::node::is_member_node;
+use crate::object::{
+    conditions_of, delete, notice, patch_status, remove_condition, set_condition, uncached_value_of,
+};
+use crate::pod::PodEntry;
+use crate::workload::REST_PER_POD;
+use crate::{
+    Action, Context, Controller, Outcome, Watch, is_never_evicted, needed_host_path,
+    obstacle_to_replacing,
+};
+
+/// How often a handover is checked. Watching pods instead would cost time while no node stops.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest grace period of a pod that leaves. It must be gone before its node is, or a
+/// StatefulSet could not replace it.
+const GRACE_SECONDS_MAX: i64 = 10;
+/// The most workloads that a message names.
+const NAMES_MAX: usize = 5;
+
+#[derive(Debug, Default)]
+pub(crate) struct HandoverController {
+    nodes: BTreeMap<ObjectKey, Handover>,
+}
+
+/// What the controller remembers about a stopping node. A new leader decides again.
+#[derive(Debug, Default)]
+struct Handover {
+    /// Whether each pod can run elsewhere.
+    can_move: BTreeMap<ObjectKey, bool>,
+    /// How many ready pods each controller had before the first of them was deleted.
+    ready_before: BTreeMap<ObjectKey, usize>,
+}
+
+/// The state of a handover. It names workloads, not pods.
+#[derive(Debug, Default)]
+struct Progress<'a> {
+    actions: Vec<Action>,
+    awaited: BTreeSet<&'a ObjectKey>,
+    staying: BTreeSet<&'a ObjectKey>,
+}
+
+impl Controller for HandoverController {
+    fn name(&self) -> &'static str {
+        "handover-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::of_metadata(NODES, |_, node| {
+            Vec::from_iter(is_member_node(node).then(|| node.key().clone()))
+        })]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let Some(object) = context.view.object(key) else {
+            self.forget(key);
+            return Outcome::default();
+        };
+        let value = uncached_value_of(object);
+        let node = Node(&value);
+        let reported = node.status().conditions().of_type(PODS_MOVED);
+        let mut conditions = conditions_of(&value);
+        if !node.is_stopping() {
+            self.forget(key);
+            remove_condition(&mut conditions, PODS_MOVED);
+            let removal = patch_status(object, &value, json!({"conditions": conditions}));
+            return Vec::from_iter(removal.filter(|_| reported.exists())).into();
+        }
+        // Without the taint, a replacement could be placed on the same node.
+        let is_tainted = node.spec().taints().any(|it| it.key == UNSCHEDULABLE);
+        if reported.is_true() || !is_tainted {
+            return Outcome::default();
+        }
+        let handover = self.nodes.entry(key.clone()).or_default();
+        let progress = handover.advance(context, &key.name);
+        let (status, reason) = if !progress.awaited.is_empty() {
+            ("False", "Moving")
+        } else if progress.staying.is_empty() {
+            ("True", "Moved")
+        } else {
+            ("True", "SomeStay")
+        };
+        let message = progress.message();
+        set_condition(
+            &mut conditions,
+            PODS_MOVED,
+            status,
+            reason,
+            &message,
+            context.now.wall,
+        );
+        let report = patch_status(object, &value, json!({"conditions": conditions}));
+        Outcome {
+            actions: report.into_iter().chain(progress.actions).collect(),
+            requeue_after: Some(CHECK_INTERVAL + REST_PER_POD * handover.can_move.len() as u32),
+            ..Outcome::default()
+        }
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.nodes.remove(key);
+    }
+}
+
+impl Handover {
+    fn advance<'a>(&mut self, context: Context<'a>, node: &str) -> Progress<'a> {
+        let view = context.view;
+        let mut progress = Progress::default();
+        let mut forecast = None;
+        let mut leaving: BTreeMap<&ObjectKey, Vec<&PodEntry>> = BTreeMap::new();
+        let pods = view.indexed(&PODS, "spec.nodeName", node);
+        for entry in pods.filter_map(|pod| context.pods.pod(pod.key())) {
+            let pod: &Object = &entry.object;
+            let grace = pod.metadata().deletion_grace_period_seconds;
+            let is_daemon = pod
+                .metadata()
+                .controller()
+                .is_some_and(|it| it.kind == "DaemonSet");
+            if is_daemon || grace == Some(0) || claims_of(pod).next().is_some() {
+                continue;
+            }
+            let workload = view.workload_of(pod).key();
+            if entry.is_terminating() {
+                progress.awaited.insert(workload);
+                if grace > Some(GRACE_SECONDS_MAX) {
+                    progress.actions.push(shorten_grace(pod));
+                }
+                continue;
+            }
+            if entry.pod.is_terminal() {
+                continue;
+            }
+            let can_move = *self.can_move.entry(pod.key().clone()).or_insert_with(|| {
+                is_replaceable(view, pod)
+                    && forecast
+                        .get_or_insert_with(|| Forecast::new(view).without(node))
+                        .replace(pod, &BTreeSet::new())
+                        .is_ok()
+            });
+            match controller_of(view, pod) {
+                Some(owner) if can_move || entry.is_moving() => {
+                    progress.awaited.insert(workload);
+                    leaving.entry(owner.key()).or_default().push(entry);
+                }
+                _ => _ = progress.staying.insert(workload),
+            }
+        }
+        for (owner, pods) in leaving {
+            let owner = view.object(owner).expect("the key is from this view");
+            progress
+                .actions
+                .extend(self.replace(context, node, owner, &pods));
+        }
+        // The stop may end the cluster's majority, without which no pod gets an endpoint.
+        for (owner, before) in &self.ready_before {
+            if let Some(owner) = view.object(owner)
+                && count_pods(context, owner, |it| it.ready) < replicas_of(owner).min(*before)
+            {
+                progress.awaited.insert(view.workload_of(owner).key());
+            }
+        }
+        progress
+    }
+
+    /// Begins to replace pods of one controller, as many as its strategy allows.
+    fn replace(
+        &mut self,
+        context: Context<'_>,
+        node: &str,
+        owner: &Object,
+        pods: &[&PodEntry],
+    ) -> Vec<Action> {
+        let cause = format!("node {node} is stopping");
+        let surge = if is_at_quota(owner) {
+            0
+        } else {
+            allowed_surge(context.view, owner)
+        };
+        let mut moving = count_pods(context, owner, |it| it.moving);
+        let mut actions = Vec::new();
+        for entry in pods {
+            let pod = &entry.object;
+            if surge == 0 || !entry.pod.is_ready() {
+                let ready = count_pods(context, owner, |it| it.ready);
+                self.ready_before
+                    .entry(owner.key().clone())
+                    .or_insert(ready);
+                let event = notice(pod, "Moving", format!("Deleting the pod, because {cause}"));
+                actions.extend(delete(pod, None).then(event));
+            } else if !entry.is_moving() && moving < surge {
+                moving += 1;
+                actions.extend(begin_move(pod, &cause));
+            }
+        }
+        actions
+    }
+}
+
+impl Progress<'_> {
+    /// Returns the text for the user, which is empty once everything has moved.
+    fn message(&self) -> String {
+        let parts = [("moving", &self.awaited), ("cannot move", &self.staying)];
+        let parts = parts.iter().filter(|(_, workloads)| !workloads.is_empty());
+        let parts = parts.map(|(verb, workloads)| format!("{verb} {}", names(workloads)));
+        parts.collect::<Vec<_>>().join("; ")
+    }
+}
+
+fn names(workloads: &BTreeSet<&ObjectKey>) -> String {
+    let named = workloads.iter().take(NAMES_MAX);
+    let named: Vec<_> = named
+        .map(|key| format!("{}/{}", key.namespace, key.name))
+        .collect();
+    match workloads.len() - named.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}
+
+/// Whether another node with room would get a replacement, and nothing would be lost. A Job would
+/// count a failure.
+fn is_replaceable(view: &View, pod: &Object) -> bool {
+    let kinds = [REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS];
+    controller_of(view, pod).is_some_and(|owner| kinds.contains(&owner.key().resource))
+        && obstacle_to_replacing(view, pod).is_none()
+        && needed_host_path(pod).is_none()
+        && !is_never_evicted(pod)
+        && !Taint::no_schedule(UNSCHEDULABLE).is_tolerated(&tolerations_of(pod))
+}
+
+/// Whether a ResourceQuota keeps a ReplicaSet from creating another pod.
+fn is_at_quota(set: &Object) -> bool {
+    let value = uncached_value_of(set);
+    let failure = AnyObject(&value).conditions().of_type("ReplicaFailure");
+    failure.message().contains("exceeded quota")
+}
+
+fn shorten_grace(pod: &Object) -> Action {
+    Action::Delete {
+        key: pod.key().clone(),
+        uid: pod.metadata().uid.clone(),
+        revision: None,
+        propagation: None,
+        grace_period: Some(GRACE_SECONDS_MAX),
+    }
+}

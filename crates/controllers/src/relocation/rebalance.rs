@@ -1,0 +1,192 @@
+//! Spreads the replicas of each ReplicaSet again after a member's node has returned or joined.
+//!
+//! A pod moves only if it has no files, its workload allows an extra pod, and the scheduler would
+//! put that one on a node with at least two replicas fewer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
+use coracle_api::resources::{NODES, REPLICA_SETS};
+use coracle_api::storage::claims_of;
+use coracle_api::typed::{Node, Pod};
+use coracle_api::workload::pod::is_declared;
+use coracle_api::{Object, ObjectKey};
+use coracle_base::Instant;
+use coracle_scheduler::Forecast;
+use coracle_store::View;
+
+use super::{allowed_surge, begin_move, controller_of, count_pods, replicas_of};
+use crate::node::is_member_node;
+use crate::object::uncached_value_of;
+use crate::{Action, Context, Controller, Outcome, Watch, needed_host_path, obstacle_to_replacing};
+
+/// How long a node must stay before it gets pods back. A laptop may only have been opened briefly.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
+/// The pause between two passes, and the most moves that may be in progress after one.
+const PASS_INTERVAL: Duration = Duration::from_secs(5);
+const MOVES_MAX: usize = 8;
+/// A pass reads all nodes and pods. In a larger cluster, a lost node's pods don't pile up anyway.
+const NODES_MAX: usize = 32;
+
+/// Its only key stands for the whole cluster. To a new leader, all nodes have just returned.
+#[derive(Debug, Default)]
+pub(crate) struct RebalanceController {
+    /// The members' nodes that took pods at the last reconcile.
+    schedulable: BTreeSet<Arc<str>>,
+    /// `None` if nothing is left to do until another node returns.
+    next_pass: Option<Instant>,
+    /// Each set's [`Spread::crowding`] before its last move. A move that has not lowered it is the
+    /// last, so pods cannot move in circles.
+    crowding: BTreeMap<ObjectKey, usize>,
+}
+
+/// The active pods of a set, by node.
+struct Spread<'a>(BTreeMap<&'a str, Vec<&'a Object>>);
+
+impl Controller for RebalanceController {
+    fn name(&self) -> &'static str {
+        "rebalance-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::of_metadata(NODES, |_, node| {
+            Vec::from_iter(is_member_node(node).then(|| ObjectKey::new(NODES, "", "")))
+        })]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, _: &ObjectKey) -> Outcome {
+        if context.view.count(&NODES, None) > NODES_MAX {
+            return Outcome::default();
+        }
+        let now = context.now.mono;
+        let schedulable = schedulable_nodes(context.view);
+        if schedulable.len() > 1 && !schedulable.is_subset(&self.schedulable) {
+            self.next_pass = Some(now + SETTLE_TIME);
+            self.crowding.clear();
+        }
+        self.schedulable = schedulable;
+        let is_due = self.next_pass.is_some_and(|due| due <= now);
+        let actions = if is_due {
+            self.pass(context)
+        } else {
+            Vec::new()
+        };
+        Outcome {
+            actions,
+            requeue_after: self.next_pass.map(|due| due.saturating_since(now)),
+            ..Outcome::default()
+        }
+    }
+
+    fn forget(&mut self, _: &ObjectKey) {
+        *self = Self::default();
+    }
+}
+
+impl RebalanceController {
+    /// Begins at most one move in each set.
+    fn pass(&mut self, context: Context<'_>) -> Vec<Action> {
+        let view = context.view;
+        let sets = || view.list(&REPLICA_SETS, None);
+        let mut moves: usize = sets()
+            .map(|set| count_pods(context, set, |it| it.moving))
+            .sum();
+        let mut forecast = None;
+        let mut actions = Vec::new();
+        for set in sets() {
+            if moves >= MOVES_MAX {
+                break;
+            }
+            let spread = Spread::of(context, set);
+            let Some((node, pods)) = spread.0.iter().max_by_key(|(_, pods)| pods.len()) else {
+                continue;
+            };
+            let pod = pods[0];
+            let is_better = |other: &Arc<str>| spread.count_on(other) + 1 < pods.len();
+            let before = self.crowding.get(set.key());
+            let has_failed = before.is_some_and(|before| spread.crowding() >= *before)
+                && context.refusals.message(pod.key()).is_none();
+            if has_failed
+                || !self.schedulable.iter().any(is_better)
+                || !is_at_rest(context, set)
+                || allowed_surge(view, set) == 0
+                || obstacle_to_replacing(view, pod).is_some()
+                || has_files(pod)
+            {
+                continue;
+            }
+            let forecast = forecast.get_or_insert_with(|| Forecast::new(view));
+            let target = forecast.node_for_replica(pod);
+            if target.is_some_and(|it| self.schedulable.contains(&it) && is_better(&it)) {
+                self.crowding.insert(set.key().clone(), spread.crowding());
+                let cause = format!("node {node} has {} of the replicas", pods.len());
+                actions.extend(begin_move(pod, &cause));
+                moves += 1;
+            }
+        }
+        self.next_pass = (moves > 0).then(|| context.now.mono + PASS_INTERVAL);
+        actions
+    }
+}
+
+impl<'a> Spread<'a> {
+    fn of(context: Context<'a>, set: &Object) -> Self {
+        let mut nodes: BTreeMap<&str, Vec<&Object>> = BTreeMap::new();
+        for (_, cohort) in context.pods.controlled_by(set) {
+            for entry in cohort.pods().filter(|entry| entry.is_active()) {
+                nodes
+                    .entry(&entry.pod.spec.node_name)
+                    .or_default()
+                    .push(&entry.object);
+            }
+        }
+        Self(nodes)
+    }
+
+    fn count_on(&self, node: &str) -> usize {
+        self.0.get(node).map_or(0, Vec::len)
+    }
+
+    /// A measure that every useful move lowers.
+    fn crowding(&self) -> usize {
+        self.0.values().map(|pods| pods.len().pow(2)).sum()
+    }
+}
+
+/// Fake nodes and those of controller tests don't count, because Kubernetes moves no pod.
+fn schedulable_nodes(view: &View) -> BTreeSet<Arc<str>> {
+    let takes_pods = |node: Node<'_>| {
+        is_declared(node.json(), FEATURE_FAST_FAILOVER)
+            && node.is_ready()
+            && !node.is_stopping()
+            && !node.spec().unschedulable()
+    };
+    view.list(&NODES, None)
+        .filter(|node| is_member_node(node) && takes_pods(Node(&uncached_value_of(node))))
+        .map(|node| Arc::clone(&node.key().name))
+        .collect()
+}
+
+/// Whether all replicas are ready, and neither a move nor a rollout is in progress.
+fn is_at_rest(context: Context<'_>, set: &Object) -> bool {
+    let active = |set: &Object| count_pods(context, set, |it| it.active);
+    let owner = controller_of(context.view, set).and_then(|it| it.metadata().uid.as_ref());
+    let all = match owner {
+        Some(uid) => context.view.owned_by(uid).map(|set| active(set)).sum(),
+        None => active(set),
+    };
+    all == replicas_of(set)
+        && all == count_pods(context, set, |it| it.ready)
+        && count_pods(context, set, |it| it.moving) == 0
+}
+
+fn has_files(pod: &Object) -> bool {
+    let value = uncached_value_of(pod);
+    let has_empty_dir = Pod(&value)
+        .spec()
+        .volumes()
+        .any(|it| it.empty_dir().exists());
+    has_empty_dir || claims_of(pod).next().is_some() || needed_host_path(pod).is_some()
+}

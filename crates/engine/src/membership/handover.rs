@@ -1,0 +1,77 @@
+//! Decides how long a stopping member waits for its pods to move.
+//!
+//! 1. The member's node reports that it is stopping, and gets no new pods.
+//! 2. The leader moves the pods, and reports the progress in a condition of the Node.
+//! 3. The member stays until that condition is true, or until waiting has become pointless.
+
+use std::time::Duration;
+
+use coracle_api::ObjectKey;
+use coracle_api::resources::NODES;
+use coracle_api::typed::Node;
+use coracle_api::well_known::PODS_MOVED;
+use coracle_store::View;
+use serde_json::Value;
+
+use crate::{MemberRecord, Wants};
+
+/// How long a member waits for its pods to move. Those with claims save during the same time.
+pub const MOVE_WAIT: Duration = Duration::from_secs(30);
+/// How long it waits for the leader's first report. A leader of an earlier version sends none.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+
+/// A member that stops while the others keep running.
+#[derive(Clone, Copy, Debug)]
+pub struct Handover<'a> {
+    /// The name of its node.
+    pub node: &'a str,
+    /// Whether it knows that it cannot reach a majority.
+    pub has_lost_quorum: bool,
+    /// The time since the handover began.
+    pub waited: Duration,
+}
+
+/// What a stopping member does next. Each variant may have a message for the user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HandoverStep {
+    /// It keeps running. The message names what is still moving.
+    Wait(Option<String>),
+    /// It stops. The message names what has not moved.
+    Stop(Option<String>),
+}
+
+impl Handover<'_> {
+    /// Decides from the member's newest view.
+    pub fn next_step(&self, view: &View) -> HandoverStep {
+        let read = |name: &str| view.typed::<Value>(&ObjectKey::new(NODES, "", name));
+        let takes_over = |member: &MemberRecord| {
+            member.name != self.node
+                && member.wants != Wants::Removed
+                && read(&member.name)
+                    .is_some_and(|node| Node(&node).is_ready() && !Node(&node).is_stopping())
+        };
+        let has_successor = MemberRecord::all(view).iter().any(takes_over);
+        let Some(own) = read(self.node).filter(|own| has_successor && Node(own).is_ready()) else {
+            return HandoverStep::Stop(None);
+        };
+        let own = Node(&own);
+        let moved = own.status().conditions().of_type(PODS_MOVED);
+        // Until the node is marked, the condition can only be that of an earlier stop.
+        let report = moved.present().filter(|_| own.is_stopping());
+        let message = report
+            .map(|it| it.message().to_owned())
+            .filter(|it| !it.is_empty());
+        let give_up = |message: &str| HandoverStep::Stop(Some(message.to_owned()));
+        match report {
+            Some(report) if report.is_true() => HandoverStep::Stop(message),
+            _ if self.has_lost_quorum => give_up("cannot move pods without a majority"),
+            None if self.waited >= LEADER_WAIT => give_up("no leader has begun to move the pods"),
+            Some(report) if self.waited >= MOVE_WAIT => give_up(&format!(
+                "stopping after {} s, while still {}",
+                MOVE_WAIT.as_secs(),
+                report.message()
+            )),
+            _ => HandoverStep::Wait(message),
+        }
+    }
+}
