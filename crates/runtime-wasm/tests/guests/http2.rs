@@ -17,7 +17,7 @@ use crate::wasi3::{serving, world};
 /// A gRPC message of two bytes.
 const MESSAGE: &[u8] = b"\0\0\0\0\x02hi";
 
-fn request(method: &str, path: &str, body: &'static [u8]) -> Request<HttpBody> {
+pub(crate) fn request(method: &str, path: &str, body: &'static [u8]) -> Request<HttpBody> {
     let body = Box::pin(Full::new(Bytes::from_static(body)).map_err(Into::into)) as HttpBody;
     Request::builder()
         .method(method)
@@ -26,12 +26,12 @@ fn request(method: &str, path: &str, body: &'static [u8]) -> Request<HttpBody> {
         .unwrap()
 }
 
-async fn connect(world: &World) -> SendRequest<HttpBody> {
+pub(crate) async fn connect(world: &World, port: u16) -> SendRequest<HttpBody> {
     let stream = world
         .runtime
         .open(StreamSpec::Port {
             pod: POD.into(),
-            port: 8080,
+            port,
             from: None,
         })
         .await
@@ -50,7 +50,7 @@ fn one_connection_carries_concurrent_requests_and_trailers_and_ends_after_the_la
     let world = world();
     let id = serving(&world, Limits::default());
     block_on(async {
-        let mut sender = connect(&world).await;
+        let mut sender = connect(&world, 8080).await;
         let waiting = sender.send_request(request("GET", "/fetch?gate:5000", b""));
         world.host.gate_reached().await;
         let answer = sender
@@ -97,7 +97,7 @@ fn a_service_of_wasi_0_2_speaks_http2_and_the_main_of_wstd_does_not_stop_it() {
         assert_eq!(world.log(&id, "stderr"), "");
     }
     let body = block_on(async {
-        connect(&world)
+        connect(&world, 8080)
             .await
             .send_request(request("GET", "/", b""))
             .await

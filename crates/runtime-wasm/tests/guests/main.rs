@@ -1,5 +1,6 @@
 //! Runs guests through the runtime, the way an agent does.
 
+mod advertised_limits;
 mod backtraces;
 mod commands;
 #[cfg(feature = "diagnostics")]

@@ -49,7 +49,7 @@ fn get(path: &str) -> ProbeAction {
 }
 
 /// Starts the service and waits until it listens.
-fn serving(world: &World) -> ContainerId {
+pub(crate) fn serving(world: &World) -> ContainerId {
     let id = launch(world, "correct-horse");
     while world.probe(ProbeAction::Tcp {
         host: None,

@@ -50,7 +50,7 @@ async fn output_under_wasmtime(program: &[u8]) -> wasmtime::Result<String> {
     Ok(String::from_utf8(output.contents().to_vec())?)
 }
 
-fn launch(world: &World, program: &[u8], args: &[&str]) -> ContainerId {
+pub(crate) fn launch(world: &World, program: &[u8], args: &[&str]) -> ContainerId {
     world.runtime.import("program", program).unwrap();
     let mut spec = spec("program");
     spec.args = args.iter().map(|arg| (*arg).to_owned()).collect();
