@@ -61,7 +61,10 @@ async fn exit_code(cluster: &Cluster, name: &str) -> i32 {
     let has_exited = Condition::when(|pod: &Value| {
         pod["status"]["containerStatuses"][0]["state"]["terminated"].is_object()
     });
-    cluster.wait_for(&format!("pod/{name}"), has_exited, TIMEOUT).await.unwrap();
+    cluster
+        .wait_for(&format!("pod/{name}"), has_exited, TIMEOUT)
+        .await
+        .unwrap();
     let pods = kube::Api::<Pod>::default_namespaced(cluster.client());
     let status = pods.get(name).await.unwrap().status.unwrap();
     let state = status.container_statuses.unwrap().remove(0).state.unwrap();

@@ -28,7 +28,10 @@ impl Service {
 
     fn of_wasi_0_3() -> Self {
         let world = World::new();
-        world.runtime.import("service", &wasi3::guest("service")).unwrap();
+        world
+            .runtime
+            .import("service", &wasi3::guest("service"))
+            .unwrap();
         wasi3::serving(&world, Limits::default());
         Self { world, port: 8080 }
     }
@@ -167,7 +170,7 @@ fn a_wait_reaches_its_limit_of_subscriptions_in_wasi_0_1() {
         );
         World::new().run(&module, |_| {}).code
     };
-    assert_eq!([16_384, 16_385].map(errno), [0, EINVAL]);
+    assert_eq!([4_096, 4_097].map(errno), [0, EINVAL]);
 }
 
 #[test]

@@ -29,8 +29,9 @@ use crate::wasi::filesystem::wasi1::descriptors::{self as files, ModuleFiles};
 
 /// The module that guests import WASI 0.1 from.
 pub(crate) const MODULE: &str = "wasi_snapshot_preview1";
-/// The maximum number of subscriptions in a `poll_oneoff` call.
-const SUBSCRIPTIONS_MAX: u32 = 16_384;
+/// The maximum number of subscriptions in a `poll_oneoff` call. Each may take two of the
+/// instance's resources, and running out of those would trap.
+const SUBSCRIPTIONS_MAX: u32 = 4_096;
 
 /// Links the functions of WASI 0.1 that apply to sockets.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
