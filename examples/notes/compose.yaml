@@ -43,6 +43,7 @@ services:
 
   cache:
     image: redis:7
+    volumes: ["./cache:/data"]
 
 volumes:
   data:

@@ -5,6 +5,7 @@ pub(crate) mod container_data;
 pub(crate) mod containers;
 pub(crate) mod engines;
 pub(crate) mod mixed_pods;
+pub(crate) mod moving_in;
 pub(crate) mod pod_features;
 pub(crate) mod without_root;
 
@@ -14,6 +15,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     containers::TESTS,
     engines::TESTS,
     mixed_pods::TESTS,
+    moving_in::TESTS,
     pod_features::TESTS,
     without_root::TESTS,
 ];

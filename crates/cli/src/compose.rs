@@ -8,8 +8,10 @@
 //! | `key` | reading the model, so that no key is dropped in silence |
 //! | `plan` | the translation's input and result, and its steps in order |
 //! | `pod`, `mounts`, `network`, `workload` | the keys of a service |
+//! | `binds` | imported directories, and paths that every node has |
 //! | `images` | building images, and finding out what only an image knows |
 
+pub(crate) mod binds;
 pub(crate) mod images;
 mod key;
 mod mounts;
@@ -38,6 +40,10 @@ pub(crate) const MANAGER: &str = MANAGED_BY_COMPOSE;
 pub(crate) const NODE_LABEL: &str = "kubernetes.io/hostname";
 /// The top-level key that lists the bind mounts to which others may write too.
 pub(crate) const SHARED_PATHS: &str = "x-shared-paths";
+/// The top-level key that lists the paths that have the same files on all machines.
+const COMMON_PATHS: &str = "x-paths-on-every-node";
+/// Docker's volumes have no size, and a claim's is not reserved, so this one is generous.
+pub(crate) const CLAIM_GIBIBYTES: u64 = 100;
 
 /// Turns a name such as `My_App` into one that an object may have.
 pub(crate) fn object_name(name: &str) -> String {

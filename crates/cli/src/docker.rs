@@ -3,6 +3,9 @@
 //! It runs the `docker` command, so that contexts, logins, BuildKit and `.dockerignore` work as the
 //! user knows them. Nothing is printed to stdout, which may carry a manifest.
 
+pub(crate) mod digest;
+pub(crate) mod files;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

@@ -15,9 +15,9 @@ tests! {
 
 /// Adds `$ROW` to a file that only its user may write, and prints that file in one line.
 const DATABASE: &str = "coracle.test/database-with-volume:1";
-const APPLY: &str = "apply -f compose.yaml --wait";
+pub(super) const APPLY: &str = "apply -f compose.yaml --wait";
 
-fn cluster_on(docker: &Docker) -> Cluster {
+pub(super) fn cluster_on(docker: &Docker) -> Cluster {
     let arguments = ["--name", &docker.node, "--docker", docker.socket()];
     Cluster::with(&Options {
         arguments: &arguments,
@@ -44,12 +44,12 @@ fn cluster_with_database(docker: &Docker) -> Cluster {
     cluster
 }
 
-fn coracle(cluster: &Cluster, line: &str) -> CommandOutput {
+pub(super) fn coracle(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.coracle(&line.split(' ').collect::<Vec<_>>())
 }
 
 #[track_caller]
-fn until_rows_are(cluster: &Cluster, rows: &str) {
+pub(super) fn until_rows_are(cluster: &Cluster, rows: &str) {
     eventually("the database prints its rows", || {
         let log = cluster.logs(&cluster.names("pods")[0]);
         if log.trim() == rows { Ok(()) } else { Err(log) }
@@ -57,7 +57,7 @@ fn until_rows_are(cluster: &Cluster, rows: &str) {
 }
 
 #[track_caller]
-fn check_refusal(cluster: &Cluster, line: &str, reason: &str) {
+pub(super) fn check_refusal(cluster: &Cluster, line: &str, reason: &str) {
     let error = coracle(cluster, line).fails();
     assert!(error.contains(reason), "{error}");
 }

@@ -293,5 +293,7 @@ fn the_guide_to_compose_holds() {
     machines.engines[0].build_stand_ins();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/notes");
     machines.run(0, &format!("cp -r '{example}' .")).ok();
+    let plugin = "docker compose version || { mkdir -p .docker/cli-plugins && ln -s \"$(command -v docker-compose)\" .docker/cli-plugins; }";
+    machines.run(0, plugin).ok();
     follow_on(&machines, include_str!("../../../docs/guides/compose.md"));
 }

@@ -66,6 +66,10 @@ pub(crate) struct Apply {
     /// -n
     #[arg(long, value_name = "PARENT", requires = "prune")]
     pub(crate) applyset: Option<String>,
+    /// Copy a directory that a Compose file mounts into a replicated claim, and use that claim from
+    /// now on. Can be repeated
+    #[arg(long, value_name = "DIR")]
+    pub(crate) import: Vec<PathBuf>,
     /// Print the objects instead of applying them, such as those of a Compose file
     #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["wait", "prune"])]
     pub(crate) output: Option<Output>,

@@ -1,5 +1,6 @@
 //! `coracle apply` and `coracle delete -f`. The CLI reads the files, and the server does the rest.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -8,6 +9,7 @@ use coracle::cli::Verb;
 
 use super::compose::{self, Stack};
 use crate::args::{Apply, Files, Output};
+use crate::compose::binds::real;
 use crate::connection::{self, DEFAULT_NAMESPACE};
 use crate::manifest::{self, Manifests};
 use crate::terminal::{note, print_documents};
@@ -15,8 +17,13 @@ use crate::terminal::{note, print_documents};
 pub(crate) async fn apply(apply: Apply) -> Result<()> {
     let files = &apply.files;
     let manifests = manifest::read_with_compose(&files.paths, &files.compose).await?;
+    ensure!(
+        apply.import.is_empty() || manifests.compose.is_some(),
+        "--import needs a Compose file; `coracle volume restore --from` fills any other claim"
+    );
+    let imports = apply.import.iter().map(|path| real(path)).collect();
     if let Some(output) = apply.output {
-        return print(output, files, &manifests).await;
+        return print(output, files, &manifests, imports).await;
     }
     let mut options = ApplyOptions::new()
         .field_manager(apply.field_manager)
@@ -28,17 +35,29 @@ pub(crate) async fn apply(apply: Apply) -> Result<()> {
         );
         options = options.prune(parent);
     }
-    send(Verb::Apply, files, manifests, options).await
+    send(Verb::Apply, files, manifests, options, imports).await
 }
 
 pub(super) async fn delete(files: &Files) -> Result<()> {
     let manifests = manifest::read_with_compose(&files.paths, &files.compose).await?;
-    send(Verb::Delete, files, manifests, ApplyOptions::new()).await
+    send(
+        Verb::Delete,
+        files,
+        manifests,
+        ApplyOptions::new(),
+        Vec::new(),
+    )
+    .await
 }
 
-async fn print(output: Output, files: &Files, manifests: &Manifests) -> Result<()> {
+async fn print(
+    output: Output,
+    files: &Files,
+    manifests: &Manifests,
+    imports: Vec<PathBuf>,
+) -> Result<()> {
     let mut objects = match &manifests.compose {
-        Some(project) => compose::manifests(project, files.namespace.as_deref()).await?,
+        Some(project) => compose::manifests(project, files.namespace.as_deref(), imports).await?,
         None => Vec::new(),
     };
     for entry in &manifests.objects.entries {
@@ -55,6 +74,7 @@ async fn send(
     files: &Files,
     mut manifests: Manifests,
     options: ApplyOptions,
+    imports: Vec<PathBuf>,
 ) -> Result<()> {
     let connection = connection::connect(&files.selector).await?;
     if files.namespace.is_none() && connection.default_namespace() != DEFAULT_NAMESPACE {
@@ -70,6 +90,7 @@ async fn send(
             namespace: files.namespace.clone().unwrap_or_else(|| project.name()),
             options: options.clone(),
             is_dry_run: files.dry_run,
+            imports,
             wait: files.wait.map(Duration::from_secs),
         };
         match verb {

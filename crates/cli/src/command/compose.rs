@@ -4,10 +4,13 @@
 //! once its dependencies meet their conditions. Later restarts have no order.
 
 mod existing;
+mod import;
 mod lost;
+mod origin;
 mod writers;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -27,7 +30,7 @@ use crate::compose::{
     MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, REVISION_LABEL, images, pod_of,
 };
 use crate::connection::{Connection, encode};
-use crate::docker::LocalImage;
+use crate::docker::{self, LocalImage};
 use crate::image_volumes::check_none_is_left_out;
 use crate::manifest;
 use crate::terminal::{note, print_line};
@@ -50,9 +53,18 @@ pub(super) fn check(project: &Project) -> Result<Plan> {
 }
 
 /// Returns the objects for `--output`. It needs no cluster, and builds nothing.
-pub(super) async fn manifests(project: &Project, namespace: Option<&str>) -> Result<Vec<Value>> {
-    let target = offline_target(namespace.map_or_else(|| project.name(), str::to_owned));
+pub(super) async fn manifests(
+    project: &Project,
+    namespace: Option<&str>,
+    imports: Vec<PathBuf>,
+) -> Result<Vec<Value>> {
+    let mut target = offline_target(namespace.map_or_else(|| project.name(), str::to_owned));
+    target.imports = imports;
     let plan = translate(project, target).await?;
+    if !plan.sources.is_empty() {
+        note("A manifest imports no files, so new claims would start empty.");
+    }
+    import::offer(project, &plan);
     if plan.builds().next().is_some() {
         note(
             "Nothing was built. These objects use the images of the last apply, or of `docker compose build`.",
@@ -84,7 +96,7 @@ fn offline_target(namespace: String) -> Target {
 
 /// Translates a project with the images that this machine has, and prints the notes.
 async fn translate(project: &Project, mut target: Target) -> Result<Plan> {
-    target.images = images::inspect(&Plan::new(project, &target)?, &target.namespace).await?;
+    target.images = images::inspect(&Plan::new(project, &target)?, &target).await?;
     let plan = Plan::new(project, &target)?;
     for line in &plan.notes {
         note(line);
@@ -114,6 +126,8 @@ pub(super) struct Stack<'a> {
     /// The field manager, and whether to force conflicts.
     pub(super) options: ApplyOptions,
     pub(super) is_dry_run: bool,
+    /// The real paths of the directories to import.
+    pub(super) imports: Vec<PathBuf>,
     /// With `None`, the command waits only for dependencies.
     pub(super) wait: Option<Duration>,
 }
@@ -126,18 +140,31 @@ impl<'a> Stack<'a> {
             namespace: project.name(),
             options: ApplyOptions::new().force(true),
             is_dry_run: false,
+            imports: Vec::new(),
             wait: Some(WAIT),
         }
     }
 
     pub(super) async fn apply(&self) -> Result<()> {
         let plan = self.prepare().await?;
-        self.roll_out(&plan).await
+        self.roll_out(&plan).await?;
+        import::offer(self.project, &plan);
+        Ok(())
     }
 
     /// Builds the images, and translates the project.
     pub(super) async fn prepare(&self) -> Result<Plan> {
         let existing = Existing::read(self).await?;
+        origin::check(self.project, &existing)?;
+        // Only administrators may list images. Without the list, a needless pull fails.
+        let stored = image::stored(self.connection).await.unwrap_or_default();
+        let held = stored
+            .iter()
+            .filter(|image| image.runtime == "wasm" || !image.nodes.is_empty());
+        let mut docker_volumes = BTreeSet::new();
+        if !self.project.is_renamed() {
+            docker_volumes.extend(docker::files::volumes().await?.into_keys());
+        }
         let node = existing::node_on_this_machine(self.connection)
             .await
             .unwrap_or_default();
@@ -149,26 +176,35 @@ impl<'a> Stack<'a> {
                 .get(NODE_LABEL)
                 .map(str::to_owned),
             host_paths: existing.host_paths(),
+            claims: existing.claims(),
+            imports: self.imports.clone(),
+            docker_volumes,
+            deployed: existing.images(),
+            stored: held
+                .map(|image| image.name.trim_end_matches(":latest").to_owned())
+                .collect(),
             ..Target::default()
         };
         if !self.is_dry_run {
             let plan = Plan::new(self.project, &target)?;
-            // Only administrators may list images. Without the list, a needless pull fails.
-            let stored = image::stored(self.connection).await.unwrap_or_default();
             let wasm = stored.into_iter().filter(|image| image.runtime == "wasm");
-            let unseen = images::fetch(&plan, &wasm.map(|image| image.name).collect()).await?;
+            let unseen =
+                images::fetch(&plan, &target, &wasm.map(|image| image.name).collect()).await?;
             for service in unseen {
                 check_none_is_left_out(&service, existing.claims_outside(&plan))?;
             }
         }
-        translate(self.project, target).await
+        let mut plan = translate(self.project, target).await?;
+        origin::record(&mut plan, self.project);
+        Ok(plan)
     }
 
     /// Makes the cluster match a plan.
     pub(super) async fn roll_out(&self, plan: &Plan) -> Result<()> {
         let existing = Existing::read(self).await?;
         existing.check(plan)?;
-        writers::check(self, plan).await?;
+        let imports = import::find(self, plan, &existing).await?;
+        writers::check(self, plan, &imports).await?;
         existing::check_ports_are_free(self, plan).await?;
         let missing = || plan.permanent.iter().filter(|object| !existing.has(object));
         let obsolete = existing.obsolete(plan);
@@ -177,6 +213,7 @@ impl<'a> Stack<'a> {
         let is_comparable = |object: &&Value| !existing.must_replace(object);
         let checked = missing().chain(plan.objects().filter(is_comparable));
         if self.is_dry_run {
+            imports.iter().for_each(import::Import::note_dry_run);
             self.remove(&obsolete).await?;
             return self.send(Verb::Apply, checked).await;
         }
@@ -188,8 +225,12 @@ impl<'a> Stack<'a> {
         // A renamed service must release its volumes before its successor starts.
         self.remove(&obsolete).await?;
         self.until_stopped(&obsolete).await?;
+        let unfilled =
+            missing().filter(|object| !imports.iter().any(|import| import.fills(object)));
+        self.send(Verb::Apply, unfilled).await?;
+        Box::pin(import::run(self, &imports)).await?;
         let supporting = plan.services.iter().flat_map(|service| &service.supporting);
-        self.send(Verb::Apply, missing().chain(supporting)).await?;
+        self.send(Verb::Apply, supporting).await?;
         for service in &plan.services {
             self.await_dependencies(plan, service).await?;
             self.send(Verb::Apply, [&service.workload]).await?;
@@ -208,6 +249,7 @@ impl<'a> Stack<'a> {
     /// Deletes the project's objects, except for its claims and its namespace.
     pub(super) async fn delete(&self) -> Result<()> {
         let existing = Existing::read(self).await?;
+        origin::check(self.project, &existing)?;
         let (claims, objects): (Vec<_>, Vec<_>) =
             existing.own().partition(|object| object["kind"] == CLAIM);
         if objects.is_empty() {

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Result, bail};
+use coracle_api::json::text;
 use coracle_api::well_known::NAMESPACE_IMAGE_HOST;
 
 use self::images::Program;
@@ -19,8 +20,9 @@ use self::volumes::ImageVolumes;
 use self::workload::{Existing, Manager, Workload};
 use crate::args::{ClusterSelector, Run};
 use crate::background;
+use crate::compose::pod_of;
 use crate::connection::{self, Connection, Selected};
-use crate::docker::{self, LocalImage};
+use crate::docker::{self, LocalImage, digest};
 use crate::terminal::{note, print_documents, print_line};
 
 pub(crate) async fn run(mut run: Run) -> Result<()> {
@@ -49,6 +51,9 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
             image = workload.prepare(program).await?;
         } else if let Some(local) = LocalImage::find(&image).await {
             workload.adapt_to(&local).await?;
+            if !local.is_built_here() {
+                image = digest::record(&image, Some(&local), "").await;
+            }
         }
         workload.check_claims(&Existing::default())?;
         let objects = if run.job {
@@ -66,14 +71,14 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
         return Ok(());
     }
     let connection = running_cluster(&run.selector).await?;
+    let mut image = run.source.clone();
     let program = match program {
         Some(program) => Some(program),
-        None => look_up(&connection, &run.source, &mut workload).await?,
+        None => look_up(&connection, &mut image, &mut workload).await?,
     };
-    let image = match &program {
-        Some(program) => workload.prepare(program).await?,
-        None => run.source.clone(),
-    };
+    if let Some(program) = &program {
+        image = workload.prepare(program).await?;
+    }
     if run.job {
         return job::run(&connection, &workload, &image, program.as_ref()).await;
     }
@@ -105,10 +110,11 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
 }
 
 /// Adapts the workload to a named image. Returns a program if the image was built on this machine,
-/// because its name will then mean something else after the next build.
+/// because its name will then mean something else after the next build. The name of a registry's
+/// image gets its digest.
 async fn look_up(
     connection: &Connection,
-    name: &str,
+    name: &mut String,
     workload: &mut Workload<'_>,
 ) -> Result<Option<Program>> {
     // Only an administrator may list images.
@@ -119,6 +125,16 @@ async fn look_up(
         .is_none_or(|record| record.runtime == "docker")
         && !name.starts_with(NAMESPACE_IMAGE_HOST);
     if may_use_docker {
+        let existing = if workload.is_job {
+            Existing::default()
+        } else {
+            workload.existing(connection).await?
+        };
+        let deployed = text(
+            &pod_of(existing.get("Deployment"))["containers"][0],
+            "image",
+        );
+        digest::catch_up(name, deployed).await?;
         let mut local = LocalImage::find(name).await;
         if let Some(built) = local.take_if(|image| image.is_built_here()) {
             return Ok(Some(Program::of_image(name, built)));
@@ -132,6 +148,9 @@ async fn look_up(
         }
         if let Some(image) = &local {
             workload.adapt_to(image).await?;
+        }
+        if !is_imported && !workload.is_job {
+            *name = digest::record(name, local.as_ref(), deployed).await;
         }
     } else {
         workload.image_volumes = Some(ImageVolumes::default());

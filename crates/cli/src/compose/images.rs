@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result};
 use coracle::cli::unmounted_volumes;
 use serde_json::Value;
 
-use super::plan::Plan;
+use super::plan::{Plan, Target};
 use super::{mount_points, pod_of};
-use crate::docker::{self, Build, LocalImage};
+use crate::docker::{self, Build, LocalImage, digest};
 use crate::image_volumes::find_directories;
 use crate::terminal::note;
 
@@ -22,6 +22,7 @@ pub(super) struct Request {
     /// The text of `dockerfile_inline`.
     pub(super) dockerfile: Option<String>,
     pub(super) may_pull: bool,
+    pub(super) must_pull: bool,
     /// Whether the file says that the image is WebAssembly.
     pub(super) is_wasm: bool,
     /// A `USER[:GROUP]` that contains a name.
@@ -36,6 +37,8 @@ pub(super) struct Request {
 pub(crate) struct Image {
     /// For an image that is in no registry, a reference that changes with its contents.
     pub(super) pinned: Option<String>,
+    /// For any other image, its name with the digest, if that is known.
+    pub(super) recorded: Option<String>,
     pub(super) user: Option<User>,
     /// The `HEALTHCHECK` in the format of Docker Engine, or null.
     pub(super) health_check: Value,
@@ -87,7 +90,11 @@ pub(crate) fn repository(namespace: &str, service: &str) -> String {
 
 /// Builds or pulls the images, except for the `imported` WebAssembly. Returns the services whose
 /// images this machine still lacks, and which may therefore have unknown volumes.
-pub(crate) async fn fetch(plan: &Plan, imported: &BTreeSet<String>) -> Result<Vec<String>> {
+pub(crate) async fn fetch(
+    plan: &Plan,
+    target: &Target,
+    imported: &BTreeSet<String>,
+) -> Result<Vec<String>> {
     for service in &plan.services {
         let built = build(&service.image).await;
         built.with_context(|| format!("cannot build the image of {}", service.name))?;
@@ -96,7 +103,17 @@ pub(crate) async fn fetch(plan: &Plan, imported: &BTreeSet<String>) -> Result<Ve
     for service in &plan.services {
         let request = &service.image;
         let name = &request.name;
-        if request.is_wasm || imported.contains(name) || LocalImage::find(name).await.is_some() {
+        if request.is_wasm || imported.contains(name) {
+            continue;
+        }
+        if request.must_pull && !docker::is_in_no_registry(name) {
+            if LocalImage::pull(name).await.is_some() {
+                continue;
+            }
+            note(&format!("Docker cannot look for a newer {name}."));
+        }
+        digest::catch_up(name, target.deployed_image(&service.name)).await?;
+        if LocalImage::find(name).await.is_some() {
             continue;
         }
         if request.may_pull && !docker::is_in_no_registry(name) {
@@ -127,19 +144,33 @@ async fn build(request: &Request) -> Result<()> {
 }
 
 /// Inspects the images that this machine has, and returns the answers by service.
-pub(crate) async fn inspect(plan: &Plan, namespace: &str) -> Result<BTreeMap<String, Image>> {
+pub(crate) async fn inspect(plan: &Plan, target: &Target) -> Result<BTreeMap<String, Image>> {
     let mut images = BTreeMap::new();
     for service in &plan.services {
         let request = &service.image;
         let image: &mut Image = images.entry(service.name.clone()).or_default();
-        let Some(local) = LocalImage::find(&request.name)
+        let local = LocalImage::find(&request.name)
             .await
-            .filter(|_| !request.is_wasm)
-        else {
+            .filter(|_| !request.is_wasm);
+        let is_built =
+            request.build.is_some() || local.as_ref().is_some_and(LocalImage::is_built_here);
+        if !is_built
+            && !target
+                .stored
+                .contains(request.name.trim_end_matches(":latest"))
+        {
+            let deployed = target.deployed_image(&service.name);
+            image.recorded = Some(digest::record(&request.name, local.as_ref(), deployed).await);
+        }
+        let Some(local) = local else {
             continue;
         };
-        if request.build.is_some() || local.is_built_here() {
-            image.pinned = Some(local.pin(&repository(namespace, &service.name)).await?);
+        if is_built {
+            image.pinned = Some(
+                local
+                    .pin(&repository(&target.namespace, &service.name))
+                    .await?,
+            );
         }
         if request.needs_health_check {
             image.health_check = local.health_check().clone();

@@ -16,16 +16,16 @@ use serde_json::{Value, json};
 
 use super::key::Key;
 use super::pod::Draft;
-use super::{SERVICE_LABEL, mount_points, object_name, workload};
+use super::{CLAIM_GIBIBYTES, SERVICE_LABEL, binds, mount_points, object_name, workload};
+use crate::docker::files::Source;
 use crate::image_volumes::{claim_name, fill};
 use crate::manifest::fingerprint;
 
-/// Docker's volumes have no size, and a claim's is not reserved, so this one is generous.
-const CLAIM_SIZE: &str = "100Gi";
 /// The files of one service must fit in a Secret.
 const FILES_BYTES_MAX: usize = 1 << 20;
 /// The files in these directories describe the running machine, so a copy would be useless.
-const LIVE_DIRECTORIES: [&str; 6] = ["/proc", "/sys", "/dev", "/run", "/var/run", "/var/log"];
+pub(super) const LIVE_DIRECTORIES: [&str; 6] =
+    ["/proc", "/sys", "/dev", "/run", "/var/run", "/var/log"];
 /// The name of the volume with a service's files.
 const FILES: &str = "files";
 
@@ -41,6 +41,7 @@ pub(super) fn translate(draft: &mut Draft<'_>) {
     for mount in draft.key.get("volumes").children() {
         match mount.get("type").text() {
             Some("volume") => volume(draft, &mount),
+            Some("bind") if binds::mount_imported(draft, &mount) => {}
             Some("bind") => match configuration_file(draft, &mount) {
                 Some(file) => candidates.push((mount, file)),
                 None => host_path(draft, &mount),
@@ -76,14 +77,14 @@ pub(super) fn translate(draft: &mut Draft<'_>) {
     volumes_of_image(draft);
 }
 
-fn mount_point(mount: &Key<'_>) -> Value {
+pub(super) fn mount_point(mount: &Key<'_>) -> Value {
     let mut point = json!({"mountPath": mount.get("target").text()});
     set(&mut point, "readOnly", mount.get("read_only").flag());
     point
 }
 
 /// Mounts a volume, and returns its name. Mounts of the same claim share one volume.
-fn add(draft: &mut Draft<'_>, mut point: Value, mut volume: Value) -> String {
+pub(super) fn add(draft: &mut Draft<'_>, mut point: Value, mut volume: Value) -> String {
     let identity = volume
         .get("persistentVolumeClaim")
         .unwrap_or(&point["mountPath"]);
@@ -115,8 +116,14 @@ fn volume<'a>(draft: &mut Draft<'a>, mount: &Key<'a>) {
     let prefix = format!("{}_", text(draft.root.raw, "name"));
     let claim_name = object_name(volume.strip_prefix(&prefix).unwrap_or(&volume));
     let claim = draft.claims.entry(claim_name.clone()).or_default();
+    let is_imported =
+        draft.target.docker_volumes.contains(&volume) && !draft.target.claims.contains(&claim_name);
+    claim.is_external = is_external && !is_imported;
+    claim.source = mount
+        .get("source")
+        .is_set()
+        .then(|| Source::Volume(volume.clone()));
     claim.volumes.insert(volume);
-    claim.is_external = is_external;
     draft.is_exclusive |= !mount.get("read_only").is_true();
 
     let sub_path = mount.get("volume").get("subpath").text();
@@ -188,7 +195,7 @@ pub(super) fn claim_object(draft: &Draft<'_>, name: &str) -> Value {
     let spec = json!({
         "storageClassName": "replicated",
         "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": CLAIM_SIZE}},
+        "resources": {"requests": {"storage": format!("{CLAIM_GIBIBYTES}Gi")}},
     });
     let mut claim = draft.object("v1", "PersistentVolumeClaim", name, spec);
     set(&mut claim["metadata"]["labels"], SERVICE_LABEL, Value::Null);
@@ -203,7 +210,7 @@ fn configuration_file(draft: &Draft<'_>, mount: &Key<'_>) -> Option<CopiedFile> 
         || path.extension().is_some_and(|end| end == "log");
     // A file such as Traefik's `acme.json` starts empty, and only later looks like configuration.
     let is_written = !mount.get("read_only").is_true() && draft.target.host_paths.contains(source);
-    if is_live || is_written || !path.is_file() {
+    if is_live || is_written || !path.is_file() || binds::is_common(draft, path) {
         return None;
     }
     let bytes = read(path).ok()?;
@@ -251,7 +258,14 @@ fn host_path(draft: &mut Draft<'_>, mount: &Key<'_>) {
         .get("create_host_path")
         .flag()
         .unwrap_or(options.is_set());
-    if may_create && (path.is_dir() || !path.exists()) {
+    if binds::is_common(draft, path) {
+        // A node that lacks the directory must not start the service with an empty one.
+        if path.is_file() {
+            host_path["type"] = "File".into();
+        } else if path.is_dir() || !path.exists() {
+            host_path["type"] = "Directory".into();
+        }
+    } else if may_create && (path.is_dir() || !path.exists()) {
         host_path["type"] = "DirectoryOrCreate".into();
     } else if matches!(path.try_exists(), Ok(false)) {
         mount.refuse(format!("{source} does not exist"));
@@ -264,7 +278,7 @@ fn host_path(draft: &mut Draft<'_>, mount: &Key<'_>) {
     }
     add(draft, point, json!({"hostPath": host_path}));
     draft.is_exclusive |= !mount.get("read_only").is_true();
-    draft.pin(mount, &format!("the bind mount of {source}"));
+    binds::place(draft, mount, path);
 }
 
 /// Reads a secret or a config. A relative target is below `directory`.

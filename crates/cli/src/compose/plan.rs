@@ -11,8 +11,9 @@ use super::images::{Image, Request};
 use super::key::{Key, Remark};
 use super::pod::Draft;
 use super::project::Project;
-use super::{SHARED_PATHS, mounts, network, pod, workload};
+use super::{SHARED_PATHS, binds, mounts, network, pod, workload};
 use crate::docker::Build;
+use crate::docker::files::Source;
 
 /// What the translation needs to know besides the project.
 #[derive(Debug, Default)]
@@ -22,8 +23,24 @@ pub(crate) struct Target {
     pub(crate) node: Option<String>,
     /// The paths that the project already mounts from a machine.
     pub(crate) host_paths: BTreeSet<String>,
+    /// The claims that the namespace has.
+    pub(crate) claims: BTreeSet<String>,
+    /// The real paths of the directories that the user wants to import.
+    pub(crate) imports: Vec<PathBuf>,
+    /// The volumes of this machine's Engine.
+    pub(crate) docker_volumes: BTreeSet<String>,
+    /// The image that each service runs so far.
+    pub(crate) deployed: BTreeMap<String, String>,
+    /// The images that nodes get from the cluster by name, and not from a registry.
+    pub(crate) stored: BTreeSet<String>,
     /// The images by service. A first translation without them says which are needed.
     pub(crate) images: BTreeMap<String, Image>,
+}
+
+impl Target {
+    pub(super) fn deployed_image(&self, service: &str) -> &str {
+        self.deployed.get(service).map_or("", String::as_str)
+    }
 }
 
 /// The objects of a project.
@@ -33,6 +50,10 @@ pub(crate) struct Plan {
     pub(crate) permanent: Vec<Value>,
     /// The claims of `external` volumes.
     pub(crate) external_claims: BTreeSet<String>,
+    /// Where Docker Compose would keep the files of each claim, except for anonymous volumes.
+    pub(crate) sources: BTreeMap<String, Source>,
+    /// The directories that pin a service, and could be imported instead.
+    pub(crate) importable: BTreeSet<PathBuf>,
     /// The machine's paths to which others may write too. They may be relative to the project.
     pub(crate) shared_paths: Vec<String>,
     /// Each service comes after those that it depends on.
@@ -92,7 +113,7 @@ impl Plan {
                 key.accept();
             }
         }
-        let shared_paths = shared_paths(&root.get(SHARED_PATHS));
+        let shared_paths = listed_paths(&root.get(SHARED_PATHS));
         let mut drafts = Vec::new();
         for key in in_dependency_order(&root.get("services")) {
             let mut draft = Draft::new(project, target, root.clone(), key);
@@ -104,12 +125,19 @@ impl Plan {
         mounts::keep_sharers_together(&mut drafts);
         network::connect(&mut drafts);
         check_names_are_distinct(&drafts);
+        binds::check_imports(&root, target, &drafts);
 
         let mut claims = BTreeMap::new();
         let mut external_claims = BTreeSet::new();
         let mut services = Vec::new();
+        let mut sources = BTreeMap::new();
+        let mut importable = BTreeSet::new();
         for draft in drafts {
+            importable.extend(draft.importable.iter().cloned());
             for (name, claim) in &draft.claims {
+                if let Some(source) = &claim.source {
+                    sources.insert(name.clone(), source.clone());
+                }
                 if claim.is_external {
                     external_claims.insert(name.clone());
                 } else {
@@ -135,6 +163,8 @@ impl Plan {
         Ok(Self {
             permanent,
             external_claims,
+            sources,
+            importable,
             shared_paths,
             services,
             notes: findings.notes.iter().map(line).collect(),
@@ -153,7 +183,7 @@ impl Plan {
     }
 }
 
-fn shared_paths(key: &Key<'_>) -> Vec<String> {
+pub(super) fn listed_paths(key: &Key<'_>) -> Vec<String> {
     let paths = serde_json::from_value(key.raw.clone());
     if key.is_set() && paths.is_err() {
         key.refuse("must be a list of paths");

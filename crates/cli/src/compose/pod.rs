@@ -14,6 +14,7 @@ use super::plan::Target;
 use super::project::Project;
 use super::{MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL, object_name};
 use crate::docker::Build;
+use crate::docker::files::Source;
 
 /// Docker's default for the `interval` and the `timeout` of a health check.
 const HEALTH_SECONDS: u64 = 30;
@@ -38,6 +39,7 @@ pub(super) struct Draft<'a> {
     pub(super) supporting: Vec<Value>,
     pub(super) claims: BTreeMap<String, Claim>,
     pub(super) copied: Vec<PathBuf>,
+    pub(super) importable: Vec<PathBuf>,
     /// Whether it writes files or holds ports that a second version must not use at the same time.
     pub(super) is_exclusive: bool,
 }
@@ -47,6 +49,7 @@ pub(super) struct Claim {
     /// The Docker volumes that it stands for. More than one is an error.
     pub(super) volumes: BTreeSet<String>,
     pub(super) is_external: bool,
+    pub(super) source: Option<Source>,
 }
 
 impl<'a> Draft<'a> {
@@ -72,6 +75,7 @@ impl<'a> Draft<'a> {
             supporting: Vec::new(),
             claims: BTreeMap::new(),
             copied: Vec::new(),
+            importable: Vec::new(),
             is_exclusive: false,
             name,
         }
@@ -178,14 +182,23 @@ fn image(draft: &mut Draft<'_>) {
         Some("never") => "Never",
         Some("always") => "Always",
         Some(_) => {
-            pull_policy.note("the node looks for a newer image at every start");
+            pull_policy.note("every apply looks for a newer image");
             "Always"
         }
     };
     draft.request.may_pull = policy != "Never";
+    draft.request.must_pull = policy == "Always" && !build.is_set();
     let pinned = draft.image.and_then(|image| image.pinned.as_ref());
     let is_local = pinned.is_some() || build.is_set();
-    draft.container["image"] = json!(pinned.unwrap_or(&draft.request.name));
+    let recorded = draft.image.and_then(|image| image.recorded.as_ref());
+    let name = pinned.or(recorded).unwrap_or(&draft.request.name);
+    // A digest always means the same image, so a restart need not depend on the registry.
+    let policy = if policy == "Always" && name.contains('@') {
+        "IfNotPresent"
+    } else {
+        policy
+    };
+    draft.container["image"] = json!(name);
     draft.container["imagePullPolicy"] = json!(if is_local { "Never" } else { policy });
 }
 

@@ -23,6 +23,7 @@ const DEFAULT_FILES: [&str; 4] = [
     "docker-compose.yml",
     "docker-compose.yaml",
 ];
+const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 /// The sections by which a Compose file is recognized.
 const SECTIONS: [&str; 6] = [
     "services", "include", "volumes", "networks", "secrets", "configs",
@@ -120,6 +121,39 @@ impl Project {
 
     pub(crate) fn rename(&mut self, name: String) {
         self.other_name = Some(name);
+    }
+
+    /// Whether this is a second instance of the project, which gets none of its data.
+    pub(crate) fn is_renamed(&self) -> bool {
+        self.other_name.is_some()
+    }
+
+    /// Whether somebody has named the project. By default, it has the name of its directory.
+    pub(crate) fn has_chosen_name(&self) -> bool {
+        let has_key = |file: &PathBuf| {
+            let documents = yaml::parse_documents(&fs::read(file).unwrap_or_default());
+            documents.is_ok_and(|all| all.iter().any(|document| document["name"].is_string()))
+        };
+        let variables = self.files[0].with_file_name(".env");
+        let variables = fs::read_to_string(variables).unwrap_or_default();
+        self.files.iter().any(has_key)
+            || std::env::var_os(NAME_VARIABLE).is_some_and(|name| !name.is_empty())
+            || variables
+                .lines()
+                .any(|line| line.starts_with(NAME_VARIABLE))
+    }
+
+    /// The real path of the first file, or of its directory if that stands for the file.
+    pub(crate) fn location(&self) -> PathBuf {
+        let directory = self.directory().unwrap_or_default();
+        let mut path = directory.canonicalize().unwrap_or(directory);
+        if !DEFAULT_FILES
+            .iter()
+            .any(|name| self.files[0].ends_with(name))
+        {
+            path.extend(self.files[0].file_name());
+        }
+        path
     }
 
     /// The directory of the first file, where Compose looks for `.env`.

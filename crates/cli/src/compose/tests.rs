@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::NODE_LABEL;
+use super::binds::real;
 use super::images::{Image, User};
 use super::plan::{Plan, Refusals, State, Target};
 use super::project::{Project, is_compose};
@@ -228,6 +229,61 @@ fn a_file_that_holds_data_is_mounted_instead_of_copied() {
 }
 
 #[test]
+fn an_imported_directory_replaces_every_mount_within_it_even_after_the_project_has_moved() {
+    let model = "services:
+  web: {volumes: [{type: bind, source: DIR/data, target: /data}]}
+  db: {volumes: [{type: bind, source: DIR/data/db, target: /db}]}";
+    let mut home = Home::new();
+    home.target.imports = vec![real(home.path("data").as_ref())];
+    let plan = home.translate(model).unwrap();
+    assert_eq!(plan.sources.len(), 1);
+    assert!(pod(&plan, "db")["nodeSelector"].is_null());
+    assert_eq!(
+        pod(&plan, "db")["containers"][0]["volumeMounts"][0]["subPath"],
+        "db"
+    );
+
+    let mut moved = Home::new();
+    moved.target.claims = plan.sources.keys().cloned().collect();
+    assert_eq!(
+        pod(&moved.translate(model).unwrap(), "db"),
+        pod(&plan, "db")
+    );
+}
+
+#[test]
+fn an_import_is_refused_if_it_would_copy_the_wrong_files() {
+    let mut home = Home::new();
+    fs::create_dir_all(home.path("data/db")).unwrap();
+    let model = "services: {web: {volumes: [{type: bind, source: DIR/data, target: /1}, {type: bind, source: DIR/data/db, target: /2}]}}";
+    home.target.imports = vec![real(home.path("data/db").as_ref())];
+    assert!(
+        home.refusals(&format!("x-shared-paths: [data]\n{model}"))
+            .contains("cannot be imported")
+    );
+    let plan = home.translate(model).unwrap();
+    assert!(plan.notes.concat().contains("only the outdated original"));
+
+    home.target.claims = plan.sources.into_keys().collect();
+    home.target.imports = vec![real(home.path("data").as_ref())];
+    assert!(home.refusals(model).contains("in a claim already"));
+    home.target.imports = vec![home.path("typo").into()];
+    assert!(home.refusals(model).contains("none of them mounts"));
+}
+
+#[test]
+fn a_path_on_every_node_pins_nothing_and_is_never_created() {
+    let model = "x-paths-on-every-node: [/nas]
+services: {web: {volumes: [{type: bind, source: /nas/films, target: /films, bind: {create_host_path: true}}]}}";
+    let plan = Home::new().translate(model).unwrap();
+    assert!(pod(&plan, "web")["nodeSelector"].is_null());
+    assert_eq!(
+        pod(&plan, "web")["volumes"][0]["hostPath"]["type"],
+        "Directory"
+    );
+}
+
+#[test]
 fn a_directory_pins_its_service_and_those_that_share_volumes_with_it() {
     let model = "services:
   backup: {volumes: [{type: bind, source: 'DIR/', target: /out}, {type: volume, source: data, target: /in}]}
@@ -258,6 +314,7 @@ fn the_image_supplies_the_user_the_health_check_and_the_files_of_a_volume() {
     let mut home = Home::new();
     let image = Image {
         pinned: None,
+        recorded: None,
         volumes: Vec::new(),
         user: User::resolve("www:staff", "www:x:33:33::/:", "staff:x:50:"),
         health_check: json!({"Test": ["CMD-SHELL", "check"], "Interval": 7_000_000_000_u64}),

@@ -1,6 +1,6 @@
 //! Compares a Compose project's plan with what the cluster already has.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail, ensure};
 use coracle_api::json::{items, items_mut, text};
@@ -54,7 +54,7 @@ impl<'a> Existing<'a> {
             .filter(|object| belongs_to(object, self.project))
     }
 
-    fn find(&self, planned: &Value) -> Option<&Value> {
+    pub(super) fn find(&self, planned: &Value) -> Option<&Value> {
         self.objects.iter().find(|object| is_same(object, planned))
     }
 
@@ -64,6 +64,26 @@ impl<'a> Existing<'a> {
 
     pub(super) fn host_paths(&self) -> BTreeSet<String> {
         self.own().flat_map(host_paths).map(str::to_owned).collect()
+    }
+
+    /// Returns a service's workload, or null.
+    pub(super) fn workload_of(&self, service: &str) -> &Value {
+        let is_it = |object: &&Value| is_workload(object) && service_of(object) == service;
+        self.own().find(is_it).unwrap_or(&Value::Null)
+    }
+
+    /// Returns the image of each service.
+    pub(super) fn images(&self) -> BTreeMap<String, String> {
+        let entry = |object: &Value| {
+            let image = PodSpec(pod_of(object)).containers().next()?.image();
+            Some((service_of(object).to_owned(), image.to_owned()))
+        };
+        self.own().filter_map(entry).collect()
+    }
+
+    pub(super) fn claims(&self) -> BTreeSet<String> {
+        let claims = self.objects.iter().filter(|object| object["kind"] == CLAIM);
+        claims.map(|claim| name_of(claim).to_owned()).collect()
     }
 
     /// Returns the names of the claims that a plan does not mount.

@@ -13,8 +13,11 @@ use serde_json::Value;
 
 use super::Stack;
 use super::existing::{belongs_to, name_of, node_on_this_machine};
+use super::import::Import;
 use crate::command::object::collection;
+use crate::compose::binds::real;
 use crate::compose::plan::Plan;
+use crate::compose::project::Project;
 use crate::compose::{NODE_LABEL, SHARED_PATHS, object_name, pod_of};
 use crate::docker;
 use crate::terminal::note;
@@ -87,8 +90,10 @@ impl Data {
 }
 
 /// Fails if a container or a pod outside the project uses its data, or will after a reboot.
-pub(super) async fn check(stack: &Stack<'_>, plan: &Plan) -> Result<()> {
-    let data = Data::of(stack, plan)?;
+pub(super) async fn check(stack: &Stack<'_>, plan: &Plan, imports: &[Import<'_>]) -> Result<()> {
+    let mut data = Data::of(stack, plan)?;
+    data.paths
+        .extend(imports.iter().map(|import| import.path.clone()));
     // Docker may run the project here even if no node does, or if this user may not list nodes.
     let node = node_on_this_machine(stack.connection)
         .await
@@ -97,6 +102,7 @@ pub(super) async fn check(stack: &Stack<'_>, plan: &Plan) -> Result<()> {
     let earlier_pods = pods(stack, &data).await?;
     let containers = containers(&node, plan, &data).await?;
     let pods = pods(stack, &data).await?;
+    check_no_service_runs_twice(stack, plan, &containers)?;
 
     let is_own = |pod: &Value| {
         Pod(pod).metadata().namespace() == stack.namespace && belongs_to(pod, stack.project)
@@ -119,16 +125,14 @@ pub(super) async fn check(stack: &Stack<'_>, plan: &Plan) -> Result<()> {
          If a path is meant to have several writers, list it under `{SHARED_PATHS}` in the Compose file.",
         conflicts.join("\n")
     );
-    check_no_service_runs_twice(stack, plan, &containers)
+    Ok(())
 }
 
 /// A claim shares no files with Docker's volume, but each copy would get a part of the new data.
 fn check_no_service_runs_twice(stack: &Stack<'_>, plan: &Plan, containers: &[Value]) -> Result<()> {
     let conflict = |container: &Value| {
-        let service = object_name(label(container, SERVICE));
-        let is_planned = label(container, POD_UID).is_empty()
-            && object_name(label(container, PROJECT)) == stack.project.name()
-            && plan.services.iter().any(|planned| planned.name == service);
+        let service = service_in(stack.project, container)?;
+        let is_planned = plan.services.iter().any(|planned| planned.name == service);
         let volume = writable_mounts(container).find(|mount| mount["Type"] == "volume");
         let name = text(volume.filter(|_| is_planned)?, "Name");
         describe(
@@ -140,7 +144,7 @@ fn check_no_service_runs_twice(stack: &Stack<'_>, plan: &Plan, containers: &[Val
     ensure!(
         conflicts.is_empty(),
         "Docker Compose still runs this project; nothing was changed\n{}\n\
-         Docker's volumes are not imported, so save their data first.",
+         Its named volumes are then imported. To keep an anonymous one, use `docker update --restart=no` and `docker stop` instead.",
         conflicts.join("\n")
     );
     Ok(())
@@ -194,7 +198,7 @@ fn may_run_on(pod: &Value, node: &Value) -> bool {
 }
 
 /// Returns the machine's paths that the spec of a pod mounts for writing.
-fn written_by_pod(spec: &Value) -> Vec<PathBuf> {
+pub(super) fn written_by_pod(spec: &Value) -> Vec<PathBuf> {
     let spec = PodSpec(spec);
     let containers = spec.init_and_main_containers();
     let mounts = containers.flat_map(Container::volume_mounts);
@@ -211,9 +215,11 @@ fn written_by_pod(spec: &Value) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Resolves symlinks, if the path exists and this user may look at it.
-fn real(path: &Path) -> PathBuf {
-    path.canonicalize().unwrap_or_else(|_| path.to_owned())
+/// Returns the service of a container that Docker Compose has created for the project.
+pub(super) fn service_in(project: &Project, container: &Value) -> Option<String> {
+    let is_own = label(container, POD_UID).is_empty()
+        && object_name(label(container, PROJECT)) == project.name();
+    is_own.then(|| object_name(label(container, SERVICE)))
 }
 
 fn writable_mounts(container: &Value) -> impl Iterator<Item = &Value> {

@@ -2,9 +2,10 @@
 //! node to fill it.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api::storage::{DATABASE, DIRECTORY, Move, RESTORE_PENDING, SELECTED_NODE};
@@ -12,6 +13,7 @@ use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_routes::table::{GetSettings, UPLOAD_PIECE_BYTES_MAX, UploadVolume};
 use coracle_routes::types::UploadParameters;
 use http::Method;
+use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::kept::{Inventory, Wanted};
@@ -23,10 +25,12 @@ use crate::args::{Claim, VolumeRestore};
 use crate::command::object::is_terminating;
 use crate::command::snapshot::backup_key_on;
 use crate::connection::{self, Connection, encode, list_of_one};
-use crate::terminal::print_line;
+use crate::terminal::{note, print_line};
 
 /// Where a tar archive has the word `ustar`.
 const TAR_MAGIC: std::ops::Range<usize> = 257..262;
+/// How often an upload reports its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A request to fill a claim.
 pub(crate) struct Import {
@@ -139,7 +143,9 @@ fn unusable(path: &Path) -> String {
 /// Returns the archive of a directory or a tar file, or `None` for anything else.
 fn open_plain(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
     if path.is_dir() {
-        return Ok(Some(Box::new(Packed::start(path.to_owned())?)));
+        let directory = path.to_owned();
+        let packed = Packed::start(move |out| coracle::cli::pack_directory(&directory, out))?;
+        return Ok(Some(Box::new(packed)));
     }
     // A pipe can be read only once.
     if !path.is_file() {
@@ -158,16 +164,18 @@ fn open_plain(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
     Ok(Some(Box::new(File::open(path)?)))
 }
 
-/// The archive of a directory, which a thread writes meanwhile. It ends with that thread's error.
-struct Packed {
+/// An archive that a thread writes meanwhile. It ends with that thread's error.
+pub(crate) struct Packed {
     pipe: io::PipeReader,
     packing: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl Packed {
-    fn start(directory: PathBuf) -> io::Result<Self> {
+    pub(crate) fn start(
+        pack: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<Self> {
         let (pipe, mut out) = io::pipe()?;
-        let pack = move || coracle::cli::pack_directory(&directory, &mut out);
+        let pack = move || pack(&mut out);
         let packing = Some(std::thread::Builder::new().spawn(pack)?);
         Ok(Self { pipe, packing })
     }
@@ -284,6 +292,7 @@ async fn upload(
 ) -> Result<String> {
     let id = new_id();
     let mut offset = 0;
+    let mut reported = Instant::now();
     loop {
         let mut chunk = Vec::new();
         let read = (&mut archive)
@@ -304,6 +313,10 @@ async fn upload(
         connection::check(&response)
             .with_context(|| format!("cannot upload the files to node {node}"))?;
         offset += length as u64;
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            note(&format!("Sent {} to node {node}.", HumanBytes(offset)));
+            reported = Instant::now();
+        }
     }
 }
 

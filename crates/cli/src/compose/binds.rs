@@ -1,0 +1,195 @@
+//! The bind mounts that pin nothing: imported directories, and paths that every node has.
+//!
+//! The name of a directory's claim follows from its path. So the claim itself records that the user
+//! has chosen to import the directory, even after a restore.
+
+use std::path::{Path, PathBuf, absolute};
+
+use coracle_api::json::{entries, items, set, text};
+use serde_json::json;
+
+use super::key::Key;
+use super::mounts::{LIVE_DIRECTORIES, add, mount_point};
+use super::plan::{Target, listed_paths};
+use super::pod::Draft;
+use super::{COMMON_PATHS, SHARED_PATHS, object_name};
+use crate::docker::files::Source;
+use crate::manifest::fingerprint;
+
+/// Starts the name of every imported directory's claim.
+pub(crate) const CLAIM_PREFIX: &str = "imported-";
+/// How much of the directory's own name follows.
+const NAME_BYTES: usize = 30;
+/// Containers mount these to match the machine that they run on, whichever that is.
+const OF_ANY_MACHINE: [&str; 6] = [
+    "/lib/modules",
+    "/sys/fs/cgroup",
+    "/dev/urandom",
+    "/etc/localtime",
+    "/etc/timezone",
+    "/usr/share/zoneinfo",
+];
+/// Neither these nor their parents hold a service's own data.
+const OF_THIS_MACHINE: [&str; 9] = [
+    "/etc/ssl/certs",
+    "/home",
+    "/media",
+    "/mnt",
+    "/tmp/.X11-unix",
+    "/usr/src",
+    "/usr/bin/docker",
+    "/var/lib/docker/containers",
+    "/var/lib/docker/volumes",
+];
+
+/// Resolves the symlinks in as much of a path as exists and this user may look at.
+pub(crate) fn real(path: &Path) -> PathBuf {
+    let path = absolute(path).unwrap_or_else(|_| path.to_owned());
+    let resolved = path.ancestors().find_map(|known| {
+        let mut resolved = known.canonicalize().ok()?;
+        resolved.extend(path.strip_prefix(known).ok()?);
+        Some(resolved)
+    });
+    resolved.unwrap_or(path)
+}
+
+fn project_directory(draft: &Draft<'_>) -> PathBuf {
+    real(&draft.project.directory().unwrap_or_default())
+}
+
+/// A directory within the project keeps its claim when the project moves to another path.
+fn claim_name(project: &Path, directory: &Path) -> String {
+    let top = directory.ancestors().find(|above| real(above) == project);
+    let relative = top.and_then(|top| directory.strip_prefix(top).ok());
+    let steps: Vec<_> = relative
+        .unwrap_or(directory)
+        .iter()
+        .map(|step| step.to_string_lossy())
+        .collect();
+    let mut name = steps
+        .last()
+        .map(|last| object_name(last))
+        .unwrap_or_default();
+    name.truncate(NAME_BYTES);
+    format!(
+        "{CLAIM_PREFIX}{name}-{}",
+        fingerprint(steps.join("/").as_bytes())
+    )
+}
+
+/// Mounts a claim if the source is in an imported directory. Returns whether it is.
+pub(super) fn mount_imported(draft: &mut Draft<'_>, mount: &Key<'_>) -> bool {
+    let path = Path::new(text(mount.raw, "source"));
+    let project = project_directory(draft);
+    let target = draft.target;
+    let has_claim = |directory: &Path| target.claims.contains(&claim_name(&project, directory));
+    let is_imported = |above: &&Path| has_claim(above) || target.imports.contains(&real(above));
+    let mut imported: Vec<&Path> = path.ancestors().filter(is_imported).collect();
+    let Some(directory) = imported.pop() else {
+        return false;
+    };
+    let shown = directory.display();
+    let below = path.strip_prefix(directory).expect("it is an ancestor");
+    if let Some(inner) = imported.into_iter().find(|inner| has_claim(inner)) {
+        mount.refuse(format!(
+            "{shown} cannot be imported, because the current files of {} are in a claim already",
+            inner.display()
+        ));
+    } else if real(directory).join(below) != real(path) {
+        mount.refuse(format!("the path has a symbolic link within the imported directory {shown}; mount the link's target instead"));
+    } else if !has_claim(directory) && !may_hold_data(draft, directory) {
+        mount.refuse(format!("{shown} cannot be imported: it is no directory, is part of the system, or is listed under `{SHARED_PATHS}` or `{COMMON_PATHS}`"));
+    }
+
+    let name = claim_name(&project, directory);
+    mount.accept();
+    mount.note(format!(
+        "the claim {name} takes the place of {shown}, so changes there have no effect"
+    ));
+    let mut point = mount_point(mount);
+    let sub_path = below
+        .to_string_lossy()
+        .replace(std::path::MAIN_SEPARATOR, "/");
+    set(
+        &mut point,
+        "subPath",
+        Some(sub_path).filter(|path| !path.is_empty()),
+    );
+    add(
+        draft,
+        point,
+        json!({"persistentVolumeClaim": {"claimName": name}}),
+    );
+    draft.claims.entry(name).or_default().source = Some(Source::Directory(directory.to_owned()));
+    draft.is_exclusive |= !mount.get("read_only").is_true();
+    true
+}
+
+/// Whether the file says that every node has this path.
+pub(super) fn is_common(draft: &Draft<'_>, path: &Path) -> bool {
+    is_listed(draft, COMMON_PATHS, path)
+}
+
+fn is_listed(draft: &Draft<'_>, key: &'static str, path: &Path) -> bool {
+    let project = project_directory(draft);
+    let listed = listed_paths(&draft.root.get(key));
+    listed
+        .iter()
+        .any(|listed| real(path).starts_with(real(&project.join(listed))))
+}
+
+/// Pins the service to this machine, unless any machine's path will do.
+pub(super) fn place(draft: &mut Draft<'_>, mount: &Key<'_>, path: &Path) {
+    if is_common(draft, path) {
+        if !mount.get("read_only").is_true() {
+            mount.note(
+                "after a failover, the old pod may still write here, so keep databases in a volume",
+            );
+        }
+        return;
+    }
+    if OF_ANY_MACHINE.iter().any(|any| path.starts_with(any)) {
+        return;
+    }
+    draft.pin(mount, &format!("the bind mount of {}", path.display()));
+    // The project's own directory holds files that the user edits.
+    if may_hold_data(draft, path) && !project_directory(draft).starts_with(real(path)) {
+        draft.importable.push(path.to_owned());
+    }
+}
+
+fn may_hold_data(draft: &Draft<'_>, path: &Path) -> bool {
+    let is_system = LIVE_DIRECTORIES.iter().any(|live| path.starts_with(live))
+        || OF_THIS_MACHINE
+            .iter()
+            .any(|own| Path::new(own).starts_with(path));
+    let is_shared = is_common(draft, path) || is_listed(draft, SHARED_PATHS, path);
+    (path.is_dir() || !path.exists()) && !is_system && !is_shared
+}
+
+/// Refuses an import that no service mounts, and notes the mounts that see an outdated original.
+pub(super) fn check_imports(root: &Key<'_>, target: &Target, drafts: &[Draft<'_>]) {
+    let mounts = entries(root.raw, "services").flat_map(|(_, service)| items(service, "volumes"));
+    let binds = mounts.filter(|mount| mount["type"] == "bind");
+    let mounted: Vec<PathBuf> = binds
+        .map(|mount| real(Path::new(text(mount, "source"))))
+        .collect();
+    for path in target.imports.iter().filter(|path| !mounted.contains(path)) {
+        root.get("services").refuse(format!(
+            "none of them mounts {}, which --import names",
+            path.display()
+        ));
+    }
+    for claim in drafts.iter().flat_map(|draft| draft.claims.values()) {
+        let Some(Source::Directory(imported)) = &claim.source else {
+            continue;
+        };
+        for draft in drafts {
+            let volumes = items(&draft.pod, "volumes").iter();
+            let mut paths = volumes.filter_map(|volume| volume["hostPath"]["path"].as_str());
+            if let Some(above) = paths.find(|path| imported.starts_with(path)) {
+                draft.key.get("volumes").note(format!("{above} has only the outdated original of {}; mount that directory itself to see its current files", imported.display()));
+            }
+        }
+    }
+}
