@@ -29,7 +29,7 @@ mkdir -p root/etc/nginx root/var/lib/nginx root/var/log/nginx
 finish nginx:1 -c "CMD [\"$(command -v nginx)\", \"-g\", \"daemon off;\"]"
 
 begin "$(command -v redis-server)"
-finish redis:7 -c "CMD [\"$(command -v redis-server)\", \"--protected-mode\", \"no\"]"
+finish redis:7 -c 'WORKDIR /data' -c "CMD [\"$(command -v redis-server)\", \"--protected-mode\", \"no\"]"
 
 version=$(ls /usr/lib/postgresql | tail -1)
 at=/usr/lib/postgresql/$version
