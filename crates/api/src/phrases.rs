@@ -22,6 +22,10 @@ pub const NODE_RESTARTED: &str = "The container could not be located after the n
 pub const STOPPED_FOR_CHANGE: &str = "The node stopped the container, because its spec changed";
 /// Begins the message of a container that its node stopped, and is followed by the probe or hook.
 pub const STOPPED_FOR_FAILING: &str = "The node stopped the container, because it failed its ";
+/// Begins the message of a node whose Engine answers, but whose containers fail its check.
+pub const CONTAINERS_FAIL: &str = "containers do not work";
+/// A pod cannot mount a replicated claim on its node.
+pub const NEEDS_FUSE: &str = "Linux containers need FUSE";
 
 /// Follows `Pod NAME` in [`pod_waits`].
 const WAITS: &str = "waits:";
@@ -49,6 +53,9 @@ pub mod scheduling {
     pub const EXISTING_ANTI_AFFINITY: &str =
         "node(s) didn't satisfy existing pods anti-affinity rules";
     pub const NO_NODES: &str = "no nodes available to schedule pods";
+    pub const FUSE: &str = "node(s) didn't have FUSE, which containers need for a replicated claim";
+    /// Followed by the name of a handler.
+    pub const RUNTIME: &str = "node(s) didn't have the runtime ";
     /// Followed by the name of a resource.
     pub const INSUFFICIENT: &str = "Insufficient ";
     pub const INSUFFICIENT_CPU: &str = "Insufficient cpu";

@@ -50,6 +50,15 @@ pub const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-co
 /// The deprecated annotation with a pod's seccomp profile.
 pub const SECCOMP_POD_ANNOTATION: &str = "seccomp.security.alpha.kubernetes.io/pod";
 
+// Node conditions.
+
+/// Whether Docker Engine is unusable. The name comes from Node Problem Detector.
+pub const CONTAINER_RUNTIME_UNHEALTHY: &str = "ContainerRuntimeUnhealthy";
+/// Whether the machine and its containers are routed to Services and pods.
+pub const HOST_NETWORK_CONDITION: &str = "coracle.dev/HostNetwork";
+/// Whether containers can mount replicated claims.
+pub const FUSE_CONDITION: &str = "coracle.dev/Fuse";
+
 // Images.
 
 /// The host in the names of plugins' images. No registry serves them, and the cluster removes them
@@ -61,6 +70,8 @@ pub const NAMESPACE_IMAGE_HOST: &str = "namespaces.coracle.dev";
 /// The host in the names of the images that `coracle dev` builds. Someone is waiting for such an
 /// image and will soon replace it, so a node favors a fast start over fast code.
 pub const DEV_IMAGE_HOST: &str = "dev.coracle.dev";
+/// The host in the names of the images that `coracle run` and Compose projects build.
+pub const BUILT_IMAGE_HOST: &str = "coracle.local";
 /// The Namespace annotation with the most bytes that its images may have in total, as a quantity.
 pub const IMAGE_QUOTA_ANNOTATION: &str = "coracle.dev/image-quota";
 

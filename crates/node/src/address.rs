@@ -24,14 +24,14 @@ impl AddressPool {
     }
 
     /// Creates the pool for the lower half, excluding its network address, the bridge's address
-    /// after that, and its broadcast address. The pool is empty if the range has fewer than 16
-    /// addresses.
+    /// after that, its broadcast address, and the one before that, which the runtime uses to check
+    /// the network. The pool is empty if the range has fewer than 16 addresses.
     pub(crate) fn lower(network: Ipv4Addr, prefix: u8) -> Self {
         let (base, size) = base_and_size(network, prefix);
         if size < 16 {
             Self::empty()
         } else {
-            Self::between(base + 2, base + size / 2 - 2)
+            Self::between(base + 2, base + size / 2 - 3)
         }
     }
 
@@ -170,21 +170,12 @@ mod tests {
     }
 
     #[test]
-    fn containers_have_the_lower_half_except_the_bridge() {
+    fn containers_have_the_lower_half_except_the_bridge_and_the_check() {
         let mut pool = Addresses::new(Ipv4Addr::new(10, 42, 1, 0), 28);
         let taken: Vec<String> = std::iter::from_fn(|| pool.take(RuntimeKind::Container))
             .map(|address| address.to_string())
             .collect();
-        assert_eq!(
-            taken,
-            [
-                "10.42.1.2",
-                "10.42.1.3",
-                "10.42.1.4",
-                "10.42.1.5",
-                "10.42.1.6"
-            ]
-        );
+        assert_eq!(taken, ["10.42.1.2", "10.42.1.3", "10.42.1.4", "10.42.1.5"]);
         assert_eq!(
             pool.take(RuntimeKind::Wasm).unwrap().to_string(),
             "10.42.1.8"

@@ -288,6 +288,10 @@ impl NodeAgent {
             Input::Runtime(RuntimeEvent::Health { runtime, result }) => {
                 self.node.runtime_health(runtime, result, &mut context);
             }
+            Input::Runtime(RuntimeEvent::Fuse(result)) => {
+                self.node.fuse_checked(result, &mut context);
+                self.pods.touch_all();
+            }
             Input::Runtime(RuntimeEvent::ImageImports(imports)) => {
                 self.node.image_imports(&imports, &mut context);
             }

@@ -11,10 +11,14 @@ use coracle_api::annotations::interfaces::{self, IMAGE_IMPORTS, ImageImports};
 use coracle_api::cluster::images::{CONTAINER_IMAGES, PullOutcome};
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
 use coracle_api::events::{EventRecord, EventType};
+use coracle_api::phrases::CONTAINERS_FAIL;
 use coracle_api::resources::NODES;
 use coracle_api::storage::{FEATURE_FUSE_VOLUMES, FEATURE_REPLICATED_VOLUMES};
 use coracle_api::typed::{Condition, Node, READY};
-use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, NODE_STOPPING, OS_LABEL};
+use coracle_api::well_known::{
+    ARCH_LABEL, CONTAINER_RUNTIME_UNHEALTHY, FUSE_CONDITION, HOST_OS_LABEL, HOSTNAME_LABEL,
+    NODE_STOPPING, OS_LABEL,
+};
 use coracle_api::workload::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::{
     Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo,
@@ -95,10 +99,6 @@ const PRESSURES: [(&str, [ConditionText; 2]); 3] = [
     ),
 ];
 
-/// The condition that reports an unavailable external runtime. The name comes from Node Problem
-/// Detector.
-const CONTAINER_RUNTIME_UNHEALTHY: &str = "ContainerRuntimeUnhealthy";
-
 /// The progress of the Node's registration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Registration {
@@ -140,6 +140,10 @@ pub(crate) struct NodeReport {
     is_observed_stopping: bool,
     /// The health of each external runtime: its version, or why it is unavailable.
     runtimes: BTreeMap<RuntimeKind, Result<String, RuntimeError>>,
+    /// Whether containers can mount replicated volumes, if the runtime has said so.
+    fuse: Option<Result<(), RuntimeError>>,
+    /// Whether the Node still reports failing containers, although it now runs without an Engine.
+    has_obsolete_failure: bool,
     /// The patch that aligns `allocatable` with `capacity` for extended resources that clients
     /// advertise.
     advertised: BTreeMap<String, Value>,
@@ -181,6 +185,8 @@ impl Default for NodeReport {
             registration: Registration::default(),
             acknowledged: None,
             pressure: BTreeMap::new(),
+            fuse: None,
+            has_obsolete_failure: false,
             in_flight: None,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
             undone: Backoff::new(RETRY_INITIAL, RETRY_MAX),
@@ -266,6 +272,20 @@ impl NodeReport {
             }
             Ok(_) => {}
         }
+    }
+
+    /// Records whether containers can mount replicated volumes. The feature is never withdrawn.
+    pub(crate) fn fuse_checked(
+        &mut self,
+        result: Result<(), RuntimeError>,
+        context: &mut Context<'_>,
+    ) {
+        let runtimes = &mut context.shared.config.runtimes;
+        if let (Ok(()), Some(info)) = (&result, runtimes.get_mut(&RuntimeKind::Container)) {
+            info.features.insert(RuntimeFeature::ReplicatedVolumes);
+        }
+        self.fuse = Some(result);
+        self.acknowledged = None;
     }
 
     /// Publishes the interfaces that the runtime's images import.
@@ -564,6 +584,10 @@ impl NodeReport {
             ))
         };
         self.observed = status.conditions().filter_map(observed).collect_map();
+        let runtime = status.conditions().of_type(CONTAINER_RUNTIME_UNHEALTHY);
+        self.has_obsolete_failure = runtime.message().starts_with(CONTAINERS_FAIL)
+            && !config.follows_object
+            && !config.runtimes.contains_key(&RuntimeKind::Container);
         // The node lifecycle controller sets the conditions of an unreachable node to `Unknown`.
         let is = |kind: &str, status: &str| {
             self.observed
@@ -595,7 +619,7 @@ impl NodeReport {
             .collect_map();
         let pressures = self.pressures().all(|(kind, status, _)| is(kind, status));
         let is_complete = self.advertised.is_empty() && self.unstated.is_null();
-        if !same || !runtimes || !pressures || !is_complete {
+        if !same || !runtimes || !pressures || !is_complete || self.has_obsolete_failure {
             self.acknowledged = None;
         }
     }
@@ -823,12 +847,24 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
             reason,
             &message,
         ));
+    } else if report.has_obsolete_failure {
+        let kind = CONTAINER_RUNTIME_UNHEALTHY;
+        conditions.push(condition(kind, "True", "Disabled", "containers are off"));
     }
     let (reason, message) = if report.is_stopping {
         (NODE_STOPPING, "node is shutting down")
     } else {
         ("KubeletReady", "kubelet is posting ready status")
     };
+    conditions.extend(report.fuse.as_ref().map(|result| match result {
+        Ok(()) => condition(
+            FUSE_CONDITION,
+            "True",
+            "Available",
+            "containers can mount replicated claims",
+        ),
+        Err(error) => condition(FUSE_CONDITION, "False", "Unavailable", error.message()),
+    }));
     if !ready {
         let message = "[container runtime status check may not have completed yet]";
         conditions.push(condition(READY, "False", "KubeletNotReady", message));

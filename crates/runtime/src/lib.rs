@@ -469,6 +469,8 @@ pub enum RuntimeEvent {
         /// The version, such as `docker://20.10.24`, or the reason why the runtime is unavailable.
         result: Result<String, RuntimeError>,
     },
+    /// Whether Linux containers can mount replicated volumes, sent at startup and on each change.
+    Fuse(Result<(), RuntimeError>),
     /// The disk usage of a pod's claims.
     ClaimsMeasured {
         pod: Uid,

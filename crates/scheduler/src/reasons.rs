@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 // `coracle why` recognizes these.
 pub(crate) use coracle_api::phrases::scheduling::{
-    AFFINITY, ANTI_AFFINITY, EXISTING_ANTI_AFFINITY, INSUFFICIENT, INSUFFICIENT_CPU,
+    AFFINITY, ANTI_AFFINITY, EXISTING_ANTI_AFFINITY, FUSE, INSUFFICIENT, INSUFFICIENT_CPU,
     INSUFFICIENT_MEMORY, NO_NODES, NODE_AFFINITY, PORTS, PREEMPTION, SPREAD, TAINTS, TOO_MANY_PODS,
     UNSCHEDULABLE,
 };
@@ -13,8 +13,6 @@ pub(crate) use coracle_api::phrases::scheduling::{
 pub(crate) const NODE_NAME: &str = "node(s) didn't match the requested node name";
 pub(crate) const FEATURES: &str = "node(s) didn't match Pod's required features";
 pub(crate) const FUNCTIONS: &str = "node(s) didn't have the function that the pod's image names";
-pub(crate) const FUSE: &str =
-    "node(s) didn't have FUSE, which containers need for a replicated claim";
 pub(crate) const SPREAD_LABEL: &str =
     "node(s) didn't match pod topology spread constraints (missing required label)";
 pub(crate) const PANICKED: &str = "the scheduler panicked on this pod because of a bug; it will try again. See the leader's log for details";

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use coracle_api::cluster::images::{
     CONTAINER_HANDLER, CONTAINER_IMAGES, ClusterImage, ContainerImages, ImageVersion, PullOutcome,
 };
+use coracle_api::phrases::scheduling::RUNTIME;
 use coracle_api::resources::RUNTIME_CLASSES;
 use coracle_api::well_known::{ARCH_LABEL, WORKER_ROLE};
 use coracle_api::{Fields, Object, ObjectKey};
@@ -180,7 +181,7 @@ impl Needs {
     /// can.
     pub fn refusal(&self, node: &NodeRuntimes) -> Option<String> {
         if let Some(handler) = self.handlers.difference(&node.handlers).next() {
-            return Some(format!("node(s) didn't have the runtime {handler}"));
+            return Some(format!("{RUNTIME}{handler}"));
         }
         let own_pulls: Vec<PullOutcome> = self
             .pulled_images
@@ -189,9 +190,7 @@ impl Needs {
             .copied()
             .collect();
         if !own_pulls.is_empty() && !self.names_handler && !node.runs_containers() {
-            return Some(format!(
-                "node(s) didn't have the runtime {CONTAINER_HANDLER}"
-            ));
+            return Some(format!("{RUNTIME}{CONTAINER_HANDLER}"));
         }
         let is_foreign = self
             .architectures

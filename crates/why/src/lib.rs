@@ -33,6 +33,8 @@ pub use crash::{has_go_panic, last_error, words_before_trap};
 pub use explanation::{Advice, Explanation, KINDS, Log, TimelineEntry, Verdict, explain};
 pub use incidents::Incident;
 pub use members::{Member, Members, Role};
+#[doc(hidden)]
+pub use node::{container_failure, fuse_failure};
 pub use overview::{
     BudgetUsage, Certificate, HealthSummary, Holder, Machine, NodePort, Overview, UnhealthyObject,
     overview,

@@ -1,10 +1,14 @@
 //! Explains why a node is not running pods.
 
+use coracle_api::phrases::CONTAINERS_FAIL;
 use coracle_api::typed::Node;
+use coracle_api::well_known::{
+    CONTAINER_RUNTIME_UNHEALTHY, FUSE_CONDITION, HOST_NETWORK_CONDITION,
+};
 use coracle_base::Timestamp;
 
 use crate::finding::Finding;
-use crate::value::{HasMessage, shell_safe};
+use crate::value::{HasMessage, line, shell_safe};
 use crate::{AuthorizedView, relative};
 
 /// The node conditions that indicate a problem when true, each with its remedy.
@@ -60,6 +64,33 @@ pub(crate) fn fault(node: Node<'_>) -> Option<Finding> {
             .into_iter()
             .fold(finding, |finding, (_, remedy)| finding.advise(remedy)),
     )
+}
+
+/// Returns the cause and the remedy if a node's containers have failed its check.
+pub fn container_failure(node: Node<'_>) -> Option<String> {
+    let runtime = node
+        .status()
+        .conditions()
+        .of_type(CONTAINER_RUNTIME_UNHEALTHY);
+    let has_failed = runtime.is_true() && runtime.message().starts_with(CONTAINERS_FAIL);
+    has_failed.then(|| on_node(node, runtime.message()))
+}
+
+/// Returns the cause and the remedy if a node's containers work, but lack replicated claims.
+pub fn fuse_failure(node: Node<'_>) -> Option<String> {
+    let condition = |kind| node.status().conditions().of_type(kind);
+    let fuse = condition(FUSE_CONDITION);
+    let runs_containers = condition(CONTAINER_RUNTIME_UNHEALTHY).status() == "False";
+    (runs_containers && fuse.status() == "False").then(|| on_node(node, fuse.message()))
+}
+
+fn on_node(node: Node<'_>, message: &str) -> String {
+    line(&format!("On node {}, {message}.", node.metadata().name()))
+}
+
+/// Explains a [`container_failure`] or a [`fuse_failure`].
+pub(crate) fn machine_problem(cause: String) -> Finding {
+    Finding::failing(cause).detail("The node keeps checking, and pods start once it passes.")
 }
 
 /// Explains an outage that affects all pods on a node. `node` is null if the caller may not read
@@ -123,6 +154,9 @@ pub(crate) fn find(view: &AuthorizedView<'_>, node: Node<'_>) -> Finding {
     if let Some(finding) = outage(view, name, node).or_else(|| fault(node)) {
         return finding;
     }
+    if let Some(cause) = container_failure(node) {
+        return machine_problem(cause);
+    }
     if !node.ready().exists() {
         return Finding::waiting(format!("Node {name} has not reported its status yet."));
     }
@@ -140,13 +174,23 @@ pub(crate) fn find(view: &AuthorizedView<'_>, node: Node<'_>) -> Finding {
     let runtime = node
         .status()
         .conditions()
-        .of_type("ContainerRuntimeUnhealthy");
+        .of_type(CONTAINER_RUNTIME_UNHEALTHY);
     if runtime.is_true() {
         finding = finding.detail(format!(
             "It runs WebAssembly only: {}.",
             runtime.message_or_reason()
         ));
     }
+    let network = node.status().conditions().of_type(HOST_NETWORK_CONDITION);
+    if network.status() == "False" {
+        finding = finding.detail(format!(
+            "It does not route its machine to Services: {}.",
+            network.message()
+        ));
+    }
+    finding = fuse_failure(node)
+        .into_iter()
+        .fold(finding, Finding::detail);
     let taints: Vec<String> = node.spec().taints().map(|taint| taint.key).collect();
     if taints.is_empty() {
         finding

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coracle_api::phrases::scheduling;
+use coracle_api::cluster::images::CONTAINER_HANDLER;
+use coracle_api::phrases::{self, scheduling};
 use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS, SERVICES};
 use coracle_api::typed::{
     ContainerStatus, Event, Node, PersistentVolumeClaim, Pod, PodSchedulingGate, Service, StringMap,
@@ -177,6 +178,9 @@ pub(crate) fn find(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Finding {
     if status.phase() == "Pending"
         && let Some(finding) = claim_problem(view, pod, &events)
     {
+        return finding;
+    }
+    if !is_terminal && let Some(finding) = blocked_by_machine(view, pod, &events) {
         return finding;
     }
     if node.is_empty() {
@@ -380,6 +384,48 @@ fn closest_failure(message: &str) -> Option<&'static SchedulingFailure> {
             .reasons
             .iter()
             .any(|reason| message.contains(reason))
+    })
+}
+
+/// Reports a machine on which the pod's containers cannot work. No change to the pod would help.
+fn blocked_by_machine(
+    view: &AuthorizedView<'_>,
+    pod: Pod<'_>,
+    events: &[Value],
+) -> Option<Finding> {
+    if pod.is_ready() {
+        return None;
+    }
+    let scheduled = pod.status().conditions().of_type("PodScheduled");
+    let reasons = scheduling::reasons_in(scheduled.message_or_reason());
+    let is_reported = |phrase| {
+        events
+            .iter()
+            .any(|event| Event(event).message_or_reason().contains(phrase))
+    };
+    let mut statuses = pod.status().init_and_main_statuses();
+    let needs_containers = reasons.contains(&format!("{}{CONTAINER_HANDLER}", scheduling::RUNTIME))
+        || is_reported(phrases::CONTAINERS_FAIL)
+        || statuses.any(|status| status.container_id().starts_with("docker://"));
+    let needs_fuse = reasons.contains(scheduling::FUSE) || is_reported(phrases::NEEDS_FUSE);
+    if !needs_containers && !needs_fuse {
+        return None;
+    }
+    let own = pod.spec().node_name();
+    let nodes = view.list(NODES, "").ok()?;
+    let candidates = nodes
+        .iter()
+        .filter(|node| own.is_empty() || *node.key().name == *own);
+    let cause = candidates.take(EXAMINED_MAX).find_map(|node| {
+        let node = to_json(node);
+        let fuse = node::fuse_failure(Node(&node)).filter(|_| needs_fuse);
+        node::container_failure(Node(&node)).or(fuse)
+    })?;
+    let finding = node::machine_problem(cause);
+    Some(if own.is_empty() {
+        finding.detail(format!("The scheduler reports: {reasons}."))
+    } else {
+        finding
     })
 }
 

@@ -666,6 +666,7 @@ impl Pods {
             | RuntimeEvent::Images { .. }
             | RuntimeEvent::ImageRemoved { .. }
             | RuntimeEvent::ImageImports(_)
+            | RuntimeEvent::Fuse(_)
             | RuntimeEvent::Health { .. } => {}
         }
     }

@@ -49,7 +49,8 @@ pub(crate) enum VolumeError {
     #[error("the claim has no majority until a machine that was shut down is back")]
     Paused(Pause),
     #[error(
-        "this node cannot give the pod a replicated volume: Linux containers need FUSE for that, and workers hold no copies"
+        "this node cannot give the pod a replicated volume: {} for that, and workers hold no copies",
+        coracle_api::phrases::NEEDS_FUSE
     )]
     ReplicatedUnsupported,
     #[error("persistentvolumeclaim {0:?} holds a database, which pods cannot mount")]
