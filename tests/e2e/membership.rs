@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod disasters;
+pub(crate) mod handover;
 pub(crate) mod host_environment;
 pub(crate) mod hosts;
 pub(crate) mod kill_loop;
@@ -14,6 +15,7 @@ pub(crate) mod workers;
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     backup::TESTS,
     disasters::TESTS,
+    handover::TESTS,
     host_environment::TESTS,
     hosts::TESTS,
     kill_loop::TESTS,

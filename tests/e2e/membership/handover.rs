@@ -1,0 +1,84 @@
+//! A member that stops in good order moves its pods first.
+
+use serde_json::json;
+
+use crate::harness::{Client, Cluster, Connections, Load, machines};
+use crate::tests;
+
+tests! {
+    one_replica_answers_every_request_while_two_machines_stop_in_turn: [Members(3)],
+}
+
+const WEB: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      containers:
+      - name: web
+        image: coracle.dev/examples/web:v1
+        ports: [{containerPort: 3000}]
+        env:
+        - {name: DB_HOST, value: db}
+        - {name: DB_USER, value: express}
+        - {name: DB_PASSWORD, value: correct-horse}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec:
+  type: NodePort
+  selector: {app: web}
+  ports: [{port: 3000, nodePort: 30983}]
+";
+
+fn cordon(cluster: &Cluster, node: &str, is_cordoned: bool) {
+    cluster.patch(node, json!({"spec": {"unschedulable": is_cordoned}}));
+}
+
+fn one_replica_answers_every_request_while_two_machines_stop_in_turn() {
+    let [a, mut b, c] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
+    c.until_ready("node");
+    cordon(&c, "node/b", true);
+    cordon(&c, "node/c", true);
+    c.apply(WEB);
+    c.create_pod(
+        "bare",
+        "coracle.dev/examples/web:v1",
+        json!({"nodeName": "a"}),
+    );
+    c.until_ready("deployment/web");
+    let clients = [Connections::OnePerRequest, Connections::KeptAlive].map(|connections| Client {
+        address: format!("{}:30983", c.ip()),
+        path: "/",
+        connections,
+    });
+    let load = Load::begin(clients);
+
+    cordon(&c, "node/b", false);
+    let down = a.coracle(&["down"]);
+    assert_eq!(c.fields("pods?labelSelector=app", "/spec/nodeName"), ["b"]);
+    for line in [
+        "a: moving default/web",
+        "warning: a: cannot move default/bare",
+    ] {
+        assert!(down.stderr.contains(line), "{down:?}");
+    }
+    down.ok();
+
+    // This stop ends the majority.
+    cordon(&c, "node/c", false);
+    assert!(b.signal("TERM").success(), "{}", b.output());
+    assert!(
+        b.output().contains("b: moving default/web"),
+        "{}",
+        b.output()
+    );
+    for responses in load.end("Hello") {
+        assert!(responses.failures.is_empty(), "{responses:?}");
+    }
+}
