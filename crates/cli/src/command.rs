@@ -27,6 +27,7 @@ mod kubeconfig;
 pub(crate) mod kv;
 mod list;
 mod logs;
+mod machine_hints;
 mod members;
 mod object;
 mod recover;

@@ -6,6 +6,9 @@
 pub(crate) mod digest;
 pub(crate) mod files;
 
+#[cfg(target_os = "linux")]
+pub(crate) mod context;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

@@ -18,5 +18,5 @@ mod mount_point;
 mod pins;
 mod server;
 
-pub use mount::{Mount, check};
+pub use mount::{Mount, check, remedy};
 pub use pins::{PinError, Pinned};

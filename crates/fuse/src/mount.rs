@@ -103,6 +103,35 @@ pub fn check() -> io::Result<()> {
     Session::new(Nothing, &point.path, &config()).map(drop)
 }
 
+/// Returns the first thing to do on this machine for [`check`] to pass, if it is one of the usual.
+pub fn remedy() -> Option<&'static str> {
+    let has_helper = || {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        std::env::split_paths(&path).any(|directory| directory.join("fusermount3").exists())
+    };
+    let allows_others = || {
+        let settings = std::fs::read_to_string("/etc/fuse.conf");
+        // Some systems let only a group read the file.
+        settings.map_or_else(
+            |error| error.kind() != io::ErrorKind::NotFound,
+            |text| text.lines().any(|line| line.trim() == "user_allow_other"),
+        )
+    };
+    if !Path::new("/dev/fuse").exists() {
+        Some("run `sudo modprobe fuse`")
+    } else if nix::unistd::geteuid().is_root() {
+        None
+    } else if !has_helper() {
+        Some("install fusermount3, as with `sudo apt install fuse3`")
+    } else if !allows_others() {
+        Some("run `echo user_allow_other | sudo tee -a /etc/fuse.conf`")
+    } else if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
+        Some("start the member with XDG_RUNTIME_DIR set, as `coracle service install` does")
+    } else {
+        None
+    }
+}
+
 fn config() -> Config {
     let mut config = Config::default();
     config.mount_options = vec![

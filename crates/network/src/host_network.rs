@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use coracle_api::cluster::overflow;
 use coracle_api::resources::{NODES, SERVICES};
+use coracle_api::well_known::HOST_NETWORK_CONDITION;
 use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_base::Collect as _;
 use coracle_store::View;
@@ -33,6 +34,7 @@ use crate::dialer::{Protocol, Service};
 use crate::reserved::ReservedPorts;
 use crate::{DataPlane, Range};
 
+mod check;
 mod netlink;
 mod policy_rules;
 mod privileged;
@@ -43,6 +45,7 @@ mod source;
 mod tools;
 mod tracking;
 
+pub use check::{CheckError, ContainerCheck};
 use policy_rules::Unenforced;
 use privileged::HostCommand;
 pub use privileged::{HelperError, Helpers, PrivilegeError, Privileged, Starting, run_helper};
@@ -59,8 +62,11 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const LOCK: &[u8] = b"coracle-host-network";
 /// The maximum number of UDP Service ports with a dedicated socket. The rest share one.
 const KNOWN_MAX: usize = 1024;
-/// The type of the node's condition.
-const CONDITION: &str = "coracle.dev/HostNetwork";
+/// The reasons of the node's condition that explain a failed check of containers.
+const HELD_BY_ANOTHER: &str = "HeldByAnotherProcess";
+const HELD_IN_PART: &str = "HeldInPart";
+/// The maximum number of other programs' routes that the condition names.
+const NAMED_ROUTES_MAX: usize = 3;
 
 /// The node's condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -239,16 +245,18 @@ impl HostNetwork {
             }
             drop(view);
             let routes = tools::routes().await.map_err(failed)?;
-            plan.neighbors = tools::neighbors(&routes, &plan.bridges);
-            let known = [&plan.bridges[..], &plan.neighbors].concat();
-            let overflow_lack = yield_overflow(&mut plan.cluster, &routes).map(|route| {
-                format!(", except at overflow addresses, which another route uses ({route})")
-            });
-            if let Some(route) = tools::foreign_route(&routes, &plan.cluster, &known) {
-                let message = format!(
-                    "the machine has a route into the cluster's addresses ({route}): it is left alone"
-                );
-                return Err(Refusal("RangeInUse", message));
+            let foreign = tools::foreign_routes(&routes, &plan.cluster, &plan.bridges);
+            plan.neighbors = foreign.iter().map(|route| route.to).collect();
+            // A more specific route wins by itself, but an equal one would be replaced or hidden.
+            let taken: Vec<Range> = plan
+                .cluster
+                .extract_if(.., |range| plan.neighbors.contains(range))
+                .collect();
+            for range in taken {
+                if tools::are_routed(&routes, &[range]) {
+                    let removal = self.privileged.execute(HostCommand::RemoveRoute(range));
+                    removal.await.map_err(failed)?;
+                }
             }
             // Comparing with the listing taken after the last apply detects changes by other
             // programs.
@@ -306,12 +314,18 @@ impl HostNetwork {
                 .as_ref()
                 .err()
                 .map(|reason| format!(", but a closed port accepts before it resets: {reason}"));
+            let yielded = describe_yielded(&foreign);
+            let reason = if yielded.is_some() {
+                HELD_IN_PART
+            } else {
+                "Held"
+            };
             let message = format!(
                 "the host and its containers reach Services and pods{}{}",
-                overflow_lack.unwrap_or_default(),
+                yielded.unwrap_or_default(),
                 lack.unwrap_or_default()
             );
-            self.report(true, "Held", message).await;
+            self.report(true, reason, message).await;
             tokio::select! {
                 changed = views.wake_when(move |view| changes(view) != seen) => if changed.is_err() { return Ok(()) },
                 () = sleep_until(check) => {}
@@ -372,7 +386,7 @@ impl HostNetwork {
         let node = &self.plane.node;
         let now = self.plane.api.now().wall.rfc3339();
         let condition = json!({
-            "type": CONDITION,
+            "type": HOST_NETWORK_CONDITION,
             "status": if condition.holds { "True" } else { "False" },
             "reason": condition.reason,
             "message": condition.message,
@@ -401,8 +415,9 @@ fn lock() -> io::Result<UnixListener> {
 fn acquire() -> Result<UnixListener, Refusal> {
     lock().map_err(|error| match error.kind() {
         io::ErrorKind::AddrInUse => Refusal(
-            "HeldByAnotherProcess",
-            "another process of this host has the host's network".into(),
+            HELD_BY_ANOTHER,
+            "another process of this host has the host's network; if that is another cluster, stop it with `coracle down`, \
+             or start this one with `--host-network off` to run containers without DNS and Services".into(),
         ),
         _ => Refusal("RulesFailed", error.to_string()),
     })
@@ -418,14 +433,21 @@ fn ranges(plane: &DataPlane) -> Vec<Range> {
     vec![plane.pod_range, plane.service_range, OVERFLOW]
 }
 
-/// Removes the overflow range if another program has a route into it, and returns that route.
-///
-/// Overlay networks such as Ubuntu's Fan use these addresses too. Few clusters need them and none
-/// can choose others, so such a route must not disable the whole host network.
-fn yield_overflow(ranges: &mut Vec<Range>, routes: &[Value]) -> Option<String> {
-    let route = tools::foreign_route(routes, &[OVERFLOW], &[])?;
-    ranges.retain(|range| *range != OVERFLOW);
-    Some(route)
+/// Names the routes to which the cluster has given way, for the node's condition.
+fn describe_yielded(routes: &[tools::Route]) -> Option<String> {
+    let of_others = routes.iter().filter(|route| !route.is_to_bridge());
+    let named: Vec<String> = of_others
+        .take(NAMED_ROUTES_MAX)
+        .map(ToString::to_string)
+        .collect();
+    (!named.is_empty()).then(|| format!(", except at the addresses of {}", named.join(", ")))
+}
+
+/// Returns the parts of a range that this machine already routes elsewhere, as far as it can tell.
+pub async fn routed_parts(range: Range) -> Vec<Range> {
+    let routes = tools::routes().await.unwrap_or_default();
+    let foreign = tools::foreign_routes(&routes, &[range], &[]);
+    foreign.into_iter().map(|route| route.to).collect()
 }
 
 /// The revisions that the rules depend on.

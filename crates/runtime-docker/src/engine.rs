@@ -30,6 +30,7 @@ pub(crate) struct Engine {
     state: watch::Sender<State>,
     /// Whether the Engine has ever been connected.
     was_connected: AtomicBool,
+    is_podman: AtomicBool,
     /// The Engine's data directory for images and containers, once it is known.
     pub(crate) root: OnceLock<PathBuf>,
 }
@@ -44,6 +45,7 @@ impl Engine {
             socket,
             state: watch::channel(Err(error)).0,
             was_connected: AtomicBool::new(false),
+            is_podman: AtomicBool::new(false),
             root: OnceLock::new(),
         }
     }
@@ -134,13 +136,17 @@ impl Engine {
             }
             request
         });
-        let version = client
-            .version()
-            .await
-            .map_err(failed)?
-            .version
-            .unwrap_or_default();
+        let about = client.version().await.map_err(failed)?;
+        let mut components = about.components.iter().flatten();
+        let is_podman = components.any(|component| component.name.starts_with("Podman"));
+        self.is_podman.store(is_podman, Ordering::Relaxed);
+        let version = about.version.unwrap_or_default();
         Ok((client, format!("docker://{version}")))
+    }
+
+    /// Returns whether it is Podman that serves Docker's API.
+    pub(crate) fn is_podman(&self) -> bool {
+        self.is_podman.load(Ordering::Relaxed)
     }
 
     /// Records that the Engine no longer responds.

@@ -37,7 +37,7 @@ pub(crate) fn is_other_platform(error: &str) -> bool {
 
 /// Returns whether a new network's address range overlaps that of an existing one.
 pub(crate) fn is_overlapping_range(error: &str) -> bool {
-    error.contains("overlap")
+    error.contains("overlap") || error.contains("is already used on the host")
 }
 
 /// Returns whether another request is already removing the container.

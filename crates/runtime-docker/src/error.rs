@@ -80,6 +80,16 @@ pub enum DockerError {
     #[error("the range {range} of the node's pods is in use: {reply}")]
     RangeInUse { range: String, reply: String },
 
+    #[error(
+        "the Engine has its own network, as with rootless Docker, Docker Desktop and Colima; use a system-wide Engine \
+         (`coracle up --docker /var/run/docker.sock`), or run the member in a container (`docker compose up -d` in examples/in-docker)"
+    )]
+    OtherNetwork,
+    #[error(transparent)]
+    CheckFailed(RuntimeError),
+    #[error("the node is still checking that containers work")]
+    CheckPending,
+
     #[error("cannot start a helper: {0}")]
     HelperTask(JoinError),
     #[error("cannot find the path of this binary: {0}")]

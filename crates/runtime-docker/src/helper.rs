@@ -20,9 +20,8 @@ use crate::watch;
 
 /// The path of the binary inside the container.
 const BINARY: &str = "/helper";
-/// `NET_ADMIN` to change the network, and `DAC_OVERRIDE` to run a binary that only its owner may
-/// read.
-const CAPABILITIES: [&str; 2] = ["NET_ADMIN", "DAC_OVERRIDE"];
+/// The capability to run a binary that only its owner may read.
+pub(crate) const READ_BINARY: &str = "DAC_OVERRIDE";
 /// The buffer size in each direction, in bytes.
 const BUFFER: usize = 64 << 10;
 /// How long the helper may take to exit after its stdin has closed.
@@ -56,16 +55,13 @@ pub fn start_helper(options: HelperOptions) -> BoxFuture<'static, Result<ByteStr
 
 async fn start(options: &HelperOptions) -> Result<ByteStream, DockerError> {
     let (docker, _) = Engine::new(options.socket.clone()).connect().await?;
-    let binary = std::env::current_exe().map_err(DockerError::CurrentExe)?;
-    let binary = current(binary);
-    let utility = UtilityContainer {
+    let container = UtilityContainer {
         cluster: &options.cluster,
-        command: std::iter::once(BINARY.to_owned())
-            .chain(options.arguments.iter().cloned())
-            .collect(),
-        capabilities: &CAPABILITIES,
+        command: Vec::new(),
+        capabilities: &["NET_ADMIN", READ_BINARY],
         network: "host",
-        mounts: vec![(binary, BINARY, true)],
+        address: None,
+        mounts: Vec::new(),
         has_stdin: true,
     };
     let name = format!(
@@ -73,15 +69,32 @@ async fn start(options: &HelperOptions) -> Result<ByteStream, DockerError> {
         options.cluster,
         std::process::id()
     );
-    let id = utility.create(&docker, &name).await?;
-    match machine::attach_and_start(&docker, &id, true).await {
+    start_in(&docker, &name, container, &options.arguments).await
+}
+
+/// Runs this binary with the network and the capabilities of `container`.
+pub(crate) async fn start_in(
+    docker: &Docker,
+    name: &str,
+    container: UtilityContainer<'_>,
+    arguments: &[String],
+) -> Result<ByteStream, DockerError> {
+    let binary = std::env::current_exe().map_err(DockerError::CurrentExe)?;
+    let utility = UtilityContainer {
+        command: [&[BINARY.to_owned()], arguments].concat(),
+        mounts: vec![(current(binary), BINARY, true)],
+        has_stdin: true,
+        ..container
+    };
+    let id = utility.create(docker, name).await?;
+    match machine::attach_and_start(docker, &id, true).await {
         Ok(attached) => {
             let (ours, theirs) = duplex(BUFFER);
-            coracle_os::task::spawn(forward(docker, id, attached, theirs));
+            coracle_os::task::spawn(forward(docker.clone(), id, attached, theirs));
             Ok(Box::pin(ours.compat()))
         }
         Err(error) => {
-            watch::remove(&docker, &id).await;
+            watch::remove(docker, &id).await;
             Err(error.into())
         }
     }

@@ -324,6 +324,10 @@ pub(crate) async fn list(docker: &Docker) -> Result<Vec<DockerImage>, DockerErro
 
 /// Loads the sandbox image into Docker.
 pub(crate) async fn load_sandbox(docker: &Docker) -> Result<(), DockerError> {
+    // The check and the first pod both need it, and concurrent loads of one image can conflict.
+    static LOADING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+    let _turn = LOADING.lock().await;
     let architecture = docker.version().await?.arch.unwrap_or_default();
     let archive = sandbox_image::archive(&architecture).map_err(DockerError::Io)?;
     let options = ImportImageOptions {

@@ -46,5 +46,5 @@ pub use images::copy::EngineImages;
 pub use inside::{PodNetwork, PodVolume};
 pub use machine::remove_files;
 pub use network::reserve;
-pub use options::{Connector, DEFAULT_SOCKET, DockerOptions};
+pub use options::{Connector, DEFAULT_SOCKET, DockerOptions, NetworkCheck};
 pub use runtime::DockerRuntime;

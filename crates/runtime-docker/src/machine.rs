@@ -2,6 +2,7 @@
 //! for. Nothing is pulled: the containers use the sandbox image, with the host's programs and
 //! libraries mounted read-only.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
@@ -18,6 +19,7 @@ use coracle_os::task::spawn_on_thread;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 
+use crate::container::create::at_address;
 use crate::engine::{Engine, is_conflict, is_missing};
 use crate::error::{DockerError, VolumeError};
 use crate::{images, labels, pod, sandbox_image, watch};
@@ -53,6 +55,8 @@ pub(crate) struct UtilityContainer<'a> {
     pub(crate) capabilities: &'a [&'a str],
     /// Docker's network mode, such as `host` or `none`.
     pub(crate) network: &'a str,
+    /// The container's address, if the network is a node's.
+    pub(crate) address: Option<Ipv4Addr>,
     /// Additional mounts: the host path, the container path, and whether it is read-only.
     pub(crate) mounts: Vec<(PathBuf, &'a str, bool)>,
     /// Whether this process holds the container's stdin, so that the container exits with it.
@@ -81,8 +85,8 @@ impl UtilityContainer<'_> {
         created.map_err(DockerError::from)
     }
 
-    /// Builds Docker's create request.
-    fn body(&self, system: &[&str]) -> ContainerCreateBody {
+    /// Builds Docker's create request, which mounts these paths of the host.
+    pub(crate) fn body(&self, system: &[&str]) -> ContainerCreateBody {
         let mount = |source: &str, target: &str, read_only| Mount {
             typ: Some(MountType::BIND),
             source: Some(source.into()),
@@ -111,6 +115,9 @@ impl UtilityContainer<'_> {
             attach_stdin: Some(self.has_stdin),
             attach_stdout: Some(true),
             attach_stderr: Some(true),
+            networking_config: self
+                .address
+                .map(|address| at_address(self.network, address.into())),
             host_config: Some(HostConfig {
                 network_mode: Some(self.network.into()),
                 userns_mode: Some("host".into()),
@@ -165,6 +172,7 @@ async fn change(
         command,
         capabilities: &FILE_CAPABILITIES,
         network: "none",
+        address: None,
         mounts: vec![(directory.to_owned(), FILES, false)],
         has_stdin: false,
     };
@@ -334,6 +342,7 @@ mod tests {
             command: vec!["/bin/rm".into()],
             capabilities: &["CHOWN"],
             network: "none",
+            address: None,
             mounts: vec![("/data/pods".into(), "/files", false)],
             has_stdin: false,
         };

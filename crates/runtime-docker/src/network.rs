@@ -130,9 +130,6 @@ fn request(options: &DockerOptions) -> NetworkCreateRequest {
         gateway: Some(gateway.to_string()),
         ..IpamConfig::default()
     };
-    // Linux limits interface names to 15 bytes.
-    let range = u32::from(options.pod_range.0);
-    let bridge = format!("coracle{range:08x}");
     NetworkCreateRequest {
         name: options.network(),
         driver: Some("bridge".into()),
@@ -142,7 +139,7 @@ fn request(options: &DockerOptions) -> NetworkCreateRequest {
         }),
         options: Some(HashMap::from([(
             "com.docker.network.bridge.name".to_owned(),
-            bridge,
+            options.bridge(),
         )])),
         labels: Some(labels::of_network(options)),
         ..NetworkCreateRequest::default()

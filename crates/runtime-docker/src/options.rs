@@ -4,9 +4,10 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coracle_runtime::ByteStream;
+use coracle_runtime::{ByteStream, RuntimeError};
 use coracle_volume::Volumes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 
 use crate::owner::Owner;
 
@@ -22,6 +23,19 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
         client: Ipv4Addr,
         to: SocketAddrV4,
     ) -> BoxFuture<'static, std::io::Result<ByteStream>>;
+}
+
+/// Checks that a container and the cluster reach each other.
+pub trait NetworkCheck: std::fmt::Debug + Send + Sync {
+    /// Returns the arguments that make this binary a helper, if it can be one.
+    fn helper_arguments(&self) -> Option<&[String]>;
+
+    /// Repeats the check with the helper at `address`, and ends when that exits.
+    fn verdicts(
+        &self,
+        helper: Option<ByteStream>,
+        address: Ipv4Addr,
+    ) -> BoxStream<'static, Result<(), RuntimeError>>;
 }
 
 /// Settings of a [`crate::DockerRuntime`].
@@ -40,6 +54,8 @@ pub struct DockerOptions {
     pub state_dir: Option<PathBuf>,
     /// If `None`, containers see the node as the peer of every connection that passes through it.
     pub connector: Option<Arc<dyn Connector>>,
+    /// If `None`, pods start without a check of their network.
+    pub check: Option<Arc<dyn NetworkCheck>>,
     /// The replicated volumes of the node. If `None`, pods cannot mount any.
     pub volumes: Option<Arc<dyn Volumes>>,
 }
@@ -60,6 +76,7 @@ impl DockerOptions {
             pod_range,
             state_dir: None,
             connector: None,
+            check: None,
             volumes: None,
         }
     }
@@ -67,6 +84,17 @@ impl DockerOptions {
     /// Returns the name of the node's Docker network.
     pub fn network(&self) -> String {
         format!("coracle-{}-{}", self.cluster, self.node)
+    }
+
+    /// Returns the name of the node's bridge. Linux limits interface names to 15 bytes.
+    pub(crate) fn bridge(&self) -> String {
+        format!("coracle{:08x}", u32::from(self.pod_range.0))
+    }
+
+    /// Returns the last usable address on the bridge, which the node gives to no pod.
+    pub(crate) fn check_address(&self) -> Ipv4Addr {
+        let broadcast = u32::from(self.subnet().1) | (u32::MAX >> (self.pod_range.1 + 1));
+        Ipv4Addr::from(broadcast - 1)
     }
 
     /// Returns the owner of new objects. This is the current process if the cluster keeps no state
@@ -102,6 +130,7 @@ mod tests {
             options.subnet(),
             ("10.42.3.0/25".to_owned(), Ipv4Addr::new(10, 42, 3, 1))
         );
+        assert_eq!(options.check_address(), Ipv4Addr::new(10, 42, 3, 126));
         assert_eq!(options.network(), "coracle-c1-laptop");
     }
 }

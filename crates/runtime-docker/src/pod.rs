@@ -30,7 +30,7 @@ use crate::shared::{Shared, State, Tracked, create_error, lost};
 use crate::volume::pins::Pins;
 use crate::volume::replicated::{self, Replicated};
 use crate::volume::{Backing, HostPath, PodDir, image};
-use crate::{cgroup, images, labels, machine, memory, network, watch};
+use crate::{cgroup, images, labels, machine, memory, watch};
 
 /// The message for an unknown container.
 const UNKNOWN: &str = "the container is not there";
@@ -165,7 +165,14 @@ impl PodWorker {
 
     async fn provision_sandbox(&self, sandbox: &Sandbox) -> Result<(), DockerError> {
         let docker = self.shared.engine.wait_for_client().await?;
-        let _permit = self.shared.start_permit(&self.uid, &self.owner).await?;
+        self.shared.check.begin();
+        // Containers that the node has adopted keep running, whatever the check finds.
+        let needs_check =
+            self.shared.options.check.is_some() && self.shared.of_pod(&self.uid).is_empty();
+        if needs_check {
+            self.shared.check.ensure_not_failed()?;
+        }
+        let permit = self.shared.start_permit(&self.uid, &self.owner).await?;
         let id = if self.shared.touch(&self.uid) {
             self.remove_untracked(&docker).await?;
             self.ensure_sandbox(&docker, sandbox).await?
@@ -175,6 +182,12 @@ impl PodWorker {
             self.create_sandbox_container(&docker, sandbox, &labels::sandbox_name(sandbox))
                 .await?
         };
+        drop(permit);
+        // The node's first sandbox starts while the check runs, so that it waits less.
+        if needs_check && let Err(error) = watch::check::passed(&self.shared, &self.uid).await {
+            watch::remove(&docker, &id).await;
+            return Err(error);
+        }
         self.shared.set_sandbox(&self.uid, id, sandbox.address);
         Ok(())
     }
@@ -266,7 +279,7 @@ impl PodWorker {
                     }
                     // Any surviving containers are still in the old sandbox's namespaces.
                     watch::kill_containers(&self.shared, docker, &self.uid);
-                    self.ensure_network(docker).await?;
+                    self.shared.ensure_network(docker).await?;
                     if docker
                         .start_container(&id, None::<StartContainerOptions>)
                         .await
@@ -291,7 +304,7 @@ impl PodWorker {
         name: &str,
     ) -> Result<String, DockerError> {
         if !sandbox.namespaces.host_network {
-            self.ensure_network(docker).await?;
+            self.shared.ensure_network(docker).await?;
         }
         // One sandbox reveals whether the Engine can protect containers from the OOM killer. The
         // others wait for that result instead of each finding out for itself.
@@ -346,15 +359,6 @@ impl PodWorker {
             *self.shared.network_ready.lock().await = false;
         }
         started
-    }
-
-    async fn ensure_network(&self, docker: &Docker) -> Result<(), DockerError> {
-        let mut ready = self.shared.network_ready.lock().await;
-        if !*ready {
-            network::ensure(docker, &self.shared.options).await?;
-            *ready = true;
-        }
-        Ok(())
     }
 
     async fn remove_sandbox(&mut self) {
@@ -671,6 +675,9 @@ impl PodWorker {
         body.host_config.get_or_insert_default().cgroup_parent = parent;
         body.host_config.get_or_insert_default().devices = Some(devices);
         options::unset_variables(&extras, &spec, &mut body);
+        if self.shared.engine.is_podman() {
+            create::adapt_to_podman(body.host_config.get_or_insert_default());
+        }
         if mounts_replicated {
             let container_labels = body.labels.get_or_insert_default();
             container_labels.insert(labels::REPLICATED.into(), "true".into());
@@ -853,7 +860,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 /// Creates and starts a sandbox, and removes it again if it does not start.
-async fn start_sandbox(
+pub(crate) async fn start_sandbox(
     docker: &Docker,
     name: &str,
     body: ContainerCreateBody,

@@ -103,6 +103,13 @@ impl DockerRuntime {
         let shared = Arc::new(Shared::new(options, state_dir, host));
         let (sender, looked) = watch::channel(false);
         threads.spawn(watcher::supervise(Arc::clone(&shared), sender));
+        if shared.options.volumes.is_some() {
+            let shared = Arc::clone(&shared);
+            threads.spawn(async move {
+                shared.engine.connected().await;
+                volume::replicated::report_fuse(Arc::clone(&shared.host)).await;
+            });
+        }
         Ok(Arc::new(Self {
             shared,
             pods: Pods::default(),
@@ -238,6 +245,13 @@ impl DockerRuntime {
         // This unmounts the replicated volumes.
         for pod in self.shared.pods() {
             self.shared.forget_volumes(&pod);
+        }
+        if self.shared.options.check.is_some() {
+            watcher::remove(
+                &docker,
+                &watcher::check::container_name(&self.shared.options),
+            )
+            .await;
         }
         network::remove(&docker, &self.shared.options).await;
         let pods = self.shared.state_dir.join("pods");

@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 /// The image's name. Change the tag whenever the program changes.
 pub(crate) const NAME: &str = "coracle.dev/sandbox:1";
 /// The program's path in the image.
-const PROGRAM: &str = "sandbox";
+pub(crate) const PROGRAM: &str = "sandbox";
 
 /// The program for x86-64. The system call number goes in `rax`, and the arguments in `rdi`, `rsi`,
 /// `rdx` and `r10`.

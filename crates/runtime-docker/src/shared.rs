@@ -23,6 +23,7 @@ use crate::images::Fetched;
 use crate::inside::PodNetwork;
 use crate::options::DockerOptions;
 use crate::volume::{Backing, PodDir};
+use crate::watch::check::Check;
 
 /// A container's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,6 +101,7 @@ pub(crate) struct Shared {
     pub(crate) engine: Engine,
     pub(crate) host: Arc<dyn RuntimeHost>,
     pub(crate) fetched: Fetched,
+    pub(crate) check: Check,
     containers: Mutex<BTreeMap<ContainerId, Tracked>>,
     /// The pods that have a sandbox.
     sandboxes: Mutex<BTreeMap<Uid, KnownSandbox>>,
@@ -147,6 +149,7 @@ impl Shared {
             options,
             state_dir,
             host,
+            check: Check::default(),
             containers: Mutex::default(),
             sandboxes: Mutex::default(),
             volumes: Mutex::default(),
@@ -173,11 +176,31 @@ impl Shared {
         pod: &Uid,
         owner: &Owner,
     ) -> Result<Guard, DockerError> {
+        self.while_wanted(pod, self.starts.lasting_slot(owner))
+            .await
+    }
+
+    /// Creates the node's network, unless it is known to exist.
+    pub(crate) async fn ensure_network(&self, docker: &bollard::Docker) -> Result<(), DockerError> {
+        let mut ready = self.network_ready.lock().await;
+        if !*ready {
+            crate::network::ensure(docker, &self.options).await?;
+            *ready = true;
+        }
+        Ok(())
+    }
+
+    /// Waits on behalf of a pod. Fails if the pod is deleted or the node stops in the meantime.
+    pub(crate) async fn while_wanted<T>(
+        &self,
+        pod: &Uid,
+        waiting: impl Future<Output = T>,
+    ) -> Result<T, DockerError> {
         let mut removed = self.removed.subscribe();
         tokio::select! {
             biased;
             _ = self.owner.ended() => Err(DockerError::Stopping),
-            permit = self.starts.lasting_slot(owner) => Ok(permit),
+            outcome = waiting => Ok(outcome),
             _ = removed.wait_for(|pods| pods.contains(pod)) => Err(DockerError::PodDeleted),
         }
     }
@@ -188,6 +211,10 @@ impl Shared {
     }
 
     pub(crate) fn emit(&self, event: RuntimeEvent) {
+        // A node that has an image may have to take over its pods, and should know whether it can.
+        if matches!(event, RuntimeEvent::ImageReady { result: Ok(_), .. }) {
+            self.check.begin();
+        }
         self.host.event(event);
     }
 

@@ -23,6 +23,8 @@ use crate::error::DockerError;
 use crate::shared::{Shared, State, Tracked, lost};
 use crate::{labels, sweep};
 
+pub(crate) mod check;
+
 /// How long reporting an exit waits for the rest of the container's output. A client that follows
 /// the log receives nothing after the exit.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
@@ -63,7 +65,7 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
                 result: health,
             });
         }
-        if let Ok((docker, _)) = connected {
+        if let Ok((docker, version)) = connected {
             *shared.network_ready.lock().await = false;
             looked.send_replace(true);
             if !std::mem::replace(&mut swept, true) {
@@ -82,7 +84,13 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
                     sweep::abandoned(&docker).await;
                 });
             }
-            follow(&shared, &docker).await;
+            tokio::select! {
+                () = follow(&shared, &docker) => {}
+                never = check::run(&shared, &docker, &version) => match never {},
+            }
+            if shared.check.reset() {
+                reported = None;
+            }
             shared.mark_unverified(None);
             shared.engine.lost();
         }

@@ -206,6 +206,8 @@ impl<'a> Stack<'a> {
         let imports = import::find(self, plan, &existing).await?;
         writers::check(self, plan, &imports).await?;
         existing::check_ports_are_free(self, plan).await?;
+        let has_claims = plan.permanent.iter().any(|object| object["kind"] == CLAIM);
+        super::machine_hints::warn_of_nodes(self.connection, has_claims).await;
         let missing = || plan.permanent.iter().filter(|object| !existing.has(object));
         let obsolete = existing.obsolete(plan);
         lost::check_can_stop(self, &obsolete).await?;
@@ -529,6 +531,13 @@ impl<'a> Stack<'a> {
                     print_line(&format!(
                         "Service {name}: {protocol} port {number} of every node{clients}"
                     ));
+                    if clients.is_empty() {
+                        super::machine_hints::print_firewall_rule(
+                            self.connection,
+                            number,
+                            protocol,
+                        );
+                    }
                 }
             }
         }

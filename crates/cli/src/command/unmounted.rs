@@ -33,6 +33,9 @@ pub(super) async fn warn_of_applied(connection: &Connection, applied: &[Applied]
                 .push(&object.name);
         }
     }
+    if !by_namespace.is_empty() {
+        super::machine_hints::warn_of_nodes(connection, false).await;
+    }
     for (namespace, workloads) in by_namespace {
         warn(connection, namespace, &workloads).await;
     }

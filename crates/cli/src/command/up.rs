@@ -46,9 +46,6 @@ struct Registration {
 
 /// The default address of the API.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6443);
-/// Where Docker Engine listens unless `DOCKER_HOST` says otherwise.
-#[cfg(target_os = "linux")]
-const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// How long a new member may take to receive the cluster's state.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long a restarting member waits for the others.
@@ -452,13 +449,9 @@ pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
     match docker {
         Docker::Off => None,
         Docker::At(path) => Some(path.clone()),
-        Docker::Auto => {
-            let named = std::env::var("DOCKER_HOST").ok();
-            let path = named
-                .as_deref()
-                .and_then(|host| host.strip_prefix("unix://"));
-            Some(path.unwrap_or(DOCKER_SOCKET).into())
-        }
+        Docker::Auto => crate::docker::context::socket()
+            .inspect_err(|error| note(&format!("Containers are off: {error}.")))
+            .ok(),
     }
 }
 
@@ -925,6 +918,7 @@ pub(super) async fn print_addresses(
                 print_line(&format!(
                     "  It listens on {address}, so it is open to the network."
                 ));
+                super::machine_hints::print_firewall_rule(connection, node_port, "TCP");
             }
         }
     }

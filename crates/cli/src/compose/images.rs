@@ -6,6 +6,7 @@ use std::fs;
 
 use anyhow::{Context as _, Result};
 use coracle::cli::unmounted_volumes;
+use coracle_api::well_known::BUILT_IMAGE_HOST;
 use serde_json::Value;
 
 use super::plan::{Plan, Target};
@@ -85,7 +86,7 @@ fn id_of(name: &str, table: &str) -> Option<u32> {
 
 /// Returns the part of a service's local images that precedes the tag.
 pub(crate) fn repository(namespace: &str, service: &str) -> String {
-    format!("coracle.local/{namespace}/{service}")
+    format!("{BUILT_IMAGE_HOST}/{namespace}/{service}")
 }
 
 /// Builds or pulls the images, except for the `imported` WebAssembly. Returns the services whose

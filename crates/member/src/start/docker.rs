@@ -8,15 +8,16 @@ use coracle_api::ObjectKey;
 use coracle_api::resources::NODES;
 use coracle_credentials::identity::Identity;
 use coracle_member_handle::{Error, ErrorKind};
-use coracle_network::host_network::{Helpers, SourceNat, Starting};
+use coracle_network::host_network::{ContainerCheck, Helpers, SourceNat, Starting};
 use coracle_node::{NodeConfig, RuntimeFeature, RuntimeInfo};
 use coracle_node_driver::node::{Part, Runtimes, SharedState};
-use coracle_runtime::{ByteStream, Runtime, RuntimeKind};
+use coracle_runtime::{ByteStream, Runtime, RuntimeError, RuntimeKind};
 use coracle_runtime_docker::{
-    Connector, DockerOptions, DockerRuntime, HelperOptions, check_fuse, start_helper,
+    Connector, DockerOptions, DockerRuntime, HelperOptions, NetworkCheck, check_fuse, start_helper,
 };
 use coracle_server::api_server::ApiServer;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{BoxStream, TryStreamExt as _};
 
 use super::range;
 use super::real_node::RuntimeBuilder;
@@ -56,6 +57,27 @@ impl Connector for NatConnector {
         to: SocketAddrV4,
     ) -> BoxFuture<'static, std::io::Result<ByteStream>> {
         Box::pin(Arc::clone(&self.0).connect(client, to))
+    }
+}
+
+#[derive(Debug)]
+struct HelperCheck {
+    check: ContainerCheck,
+    arguments: Option<Vec<String>>,
+}
+
+impl NetworkCheck for HelperCheck {
+    fn helper_arguments(&self) -> Option<&[String]> {
+        self.arguments.as_deref()
+    }
+
+    fn verdicts(
+        &self,
+        helper: Option<ByteStream>,
+        address: Ipv4Addr,
+    ) -> BoxStream<'static, Result<(), RuntimeError>> {
+        let verdicts = self.check.clone().verdicts(helper, address);
+        Box::pin(verdicts.map_err(RuntimeError::new))
     }
 }
 
@@ -114,6 +136,13 @@ pub(super) fn beside_wasm(
     if builder.process.settings.host_network {
         let nat = SourceNat::new(Arc::clone(&builder.process.privileged), docker.subnet().1);
         docker.connector = Some(Arc::new(NatConnector(nat)));
+        docker.check = Some(Arc::new(HelperCheck {
+            check: ContainerCheck {
+                privileged: Arc::clone(&builder.process.privileged),
+                dns: config.cluster_dns.first().copied(),
+            },
+            arguments: builder.process.settings.host_network_helper.clone(),
+        }));
     }
     let docker = DockerRuntime::new(docker, part(RuntimeKind::Container)).map_err(|source| {
         Error::new(
@@ -132,13 +161,9 @@ pub(super) fn beside_wasm(
         config.protected_paths.push(docker.state_dir().to_owned());
     }
     let mut info = RuntimeInfo::docker();
-    if builder.volumes.is_some() {
-        match check_fuse() {
-            Ok(()) => info.features.extend([RuntimeFeature::ReplicatedVolumes]),
-            Err(error) => {
-                tracing::info!(%error, "FUSE is unavailable, so containers cannot mount replicated claims");
-            }
-        }
+    // The runtime reports this too, but restored pods must not find the feature missing meanwhile.
+    if builder.volumes.is_some() && check_fuse().is_ok() {
+        info.features.insert(RuntimeFeature::ReplicatedVolumes);
     }
     config.runtimes.insert(RuntimeKind::Container, info);
     config.processes_max = Some(PROCESSES_MAX);

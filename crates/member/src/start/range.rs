@@ -8,6 +8,7 @@
 use std::net::Ipv4Addr;
 
 use coracle_apiserver::ServerOptions;
+use coracle_network::{Range, host_network};
 use coracle_runtime_docker::DockerOptions;
 use coracle_store::View;
 use sha2::{Digest as _, Sha256};
@@ -22,8 +23,17 @@ pub(super) async fn reserve(
     pods: u32,
 ) -> Option<(Ipv4Addr, u8)> {
     let seed = format!("{} {}", docker.cluster, docker.node);
-    let ranges: Vec<_> = ranges(server, &seed, pods).filter(is_free(view)).collect();
-    coracle_runtime_docker::reserve(docker, ranges).await
+    // A bridge inside the range of a hotspot or a VPN would take over some of its addresses.
+    let routed = host_network::routed_parts(crate::data_plane::ranges(server).0).await;
+    let is_routed = |&(network, prefix): &(Ipv4Addr, u8)| {
+        let own = Range { network, prefix };
+        routed
+            .iter()
+            .any(|other| other.contains(network.into()) || own.contains(other.network.into()))
+    };
+    let free = ranges(server, &seed, pods).filter(is_free(view));
+    let (last, first): (Vec<_>, Vec<_>) = free.partition(is_routed);
+    coracle_runtime_docker::reserve(docker, [first, last].concat()).await
 }
 
 /// Iterates over all of the cluster's ranges, starting at a position derived from `seed`. A stopped

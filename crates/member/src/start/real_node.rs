@@ -67,8 +67,9 @@ pub(super) async fn join(
         config.fast_failover = options.listen.is_some() || !process.is_single();
     }
     #[cfg(all(feature = "daemon", target_os = "linux"))]
-    if options.host_network && process.privileged.ready().await.is_ok() {
-        // Containers use the cluster's DNS only if the host network can route to it.
+    if options.host_network {
+        // A helper may also start later, with its Engine. New containers wait for it.
+        let _ = process.privileged.ready().await;
         config.cluster_dns = coracle_network::dns::address(&api.replica.local_view())
             .into_iter()
             .collect();

@@ -29,6 +29,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
+use super::check::Probe;
 use super::queue::Queue;
 use super::tracking::Tracking;
 use super::{Condition, lock, tools};
@@ -77,11 +78,13 @@ pub(super) enum HostCommand {
         to: SocketAddrV4,
         client: Ipv4Addr,
     },
-    /// Add the rules that send marked packets to the queue, unless they exist.
+    /// Add the rules that send marked packets to the queue and through the firewall, unless they exist.
     AddQueueRules,
     /// Connect to this loopback port, and relay the queue's packets and verdicts over it. The reply
     /// is the connection's source address.
     RelayQueue(u16),
+    /// Run a probe within this time. It is for the helper on a node's bridge.
+    Probe(Probe, Duration),
 }
 
 /// Executes commands.
@@ -109,6 +112,7 @@ impl Executor {
                 .tracking(|it| it.translate(own, to, client))
                 .map(nothing),
             HostCommand::AddQueueRules => tools::add_queue_rules().await.map(nothing),
+            HostCommand::Probe(probe, limit) => probe.run(limit).await,
             HostCommand::RelayQueue(port) => {
                 let queue = Queue::bind()?;
                 let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
@@ -240,10 +244,7 @@ impl Privileged {
         }
         let helpers = self.helpers.as_ref().ok_or(PrivilegeError::NotRoot)?;
         let mut helper = self.helper.lock().await;
-        if helper
-            .as_ref()
-            .is_some_and(|helper| !helper.commands.is_closed())
-        {
+        if helper.as_ref().is_some_and(|helper| !helper.has_exited()) {
             return Ok(());
         }
         let started = Helper::start(&**helpers).await;
@@ -266,7 +267,6 @@ impl Privileged {
         if self.own {
             return self.work.execute(command).await;
         }
-        let gone = || io::Error::other("the helper that changes the host's network has exited");
         let commands = self
             .helper
             .lock()
@@ -274,12 +274,7 @@ impl Privileged {
             .as_ref()
             .map(|helper| helper.commands.clone())
             .ok_or_else(gone)?;
-        let (reply, response) = oneshot::channel();
-        commands.send((command, reply)).await.map_err(|_| gone())?;
-        response
-            .await
-            .map_err(|_| gone())?
-            .map_err(io::Error::other)
+        ask(&commands, command).await
     }
 
     /// The original destination of a redirected datagram.
@@ -301,9 +296,22 @@ impl Privileged {
 /// A command and the channel for its reply.
 type PendingCommand = (HostCommand, oneshot::Sender<Result<String, CommandError>>);
 
+fn gone() -> io::Error {
+    io::Error::other("the helper that changes the host's network has exited")
+}
+
+async fn ask(commands: &mpsc::Sender<PendingCommand>, command: HostCommand) -> io::Result<String> {
+    let (reply, response) = oneshot::channel();
+    commands.send((command, reply)).await.map_err(|_| gone())?;
+    response
+        .await
+        .map_err(|_| gone())?
+        .map_err(io::Error::other)
+}
+
 /// A running helper.
 #[derive(Debug)]
-struct Helper {
+pub(super) struct Helper {
     commands: mpsc::Sender<PendingCommand>,
     ended: JoinHandle<()>,
 }
@@ -322,11 +330,31 @@ impl Helper {
         let stream = timeout(START_TIMEOUT, starting)
             .await
             .map_err(|_| HelperError::Timeout)??;
+        Ok(Self::on(stream))
+    }
+
+    /// Takes over a helper that has its own network and no privilege. Returns `None` if it does not
+    /// start.
+    pub(super) async fn in_container(stream: ByteStream) -> Option<Self> {
+        let mut stream = BufStream::new(stream.compat());
+        let greeting = timeout(COMMAND_TIMEOUT, receive::<Environment>(&mut stream)).await;
+        matches!(greeting, Ok(Ok(Some(_)))).then(|| Self::on(stream))
+    }
+
+    fn on(stream: impl AsyncBufRead + AsyncWrite + Send + Unpin + 'static) -> Self {
         let (commands, pending) = mpsc::channel(COMMANDS_MAX);
-        Ok(Self {
+        Self {
             commands,
             ended: coracle_os::task::spawn(exchange_commands(stream, pending)),
-        })
+        }
+    }
+
+    pub(super) fn has_exited(&self) -> bool {
+        self.commands.is_closed()
+    }
+
+    pub(super) async fn execute(&self, command: HostCommand) -> io::Result<String> {
+        ask(&self.commands, command).await
     }
 }
 
@@ -465,6 +493,7 @@ impl Changes {
             HostCommand::List
             | HostCommand::OriginalDestination { .. }
             | HostCommand::Translate { .. }
+            | HostCommand::Probe(..)
             | HostCommand::RelayQueue(_) => {}
         }
     }

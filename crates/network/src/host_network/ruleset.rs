@@ -28,7 +28,7 @@ pub(crate) struct Plan {
     pub(crate) external: Vec<(Ipv4Addr, u16)>,
     /// The ranges of the containers on this host, which are reachable without redirection.
     pub(crate) bridges: Vec<Range>,
-    /// The ranges of other clusters' containers on this host, which are never redirected.
+    /// The ranges that other programs or clusters route, which are never redirected. They may overlap.
     pub(crate) neighbors: Vec<Range>,
     /// The policies between containers, and between them and the outside.
     pub(crate) rules: Vec<PodRules>,
@@ -60,7 +60,7 @@ pub(crate) fn ruleset(plan: &Plan) -> String {
         &mut text,
         "neighbours",
         "ipv4_addr",
-        "interval",
+        "interval; auto-merge",
         &join(&plan.neighbors),
     );
     let gateways: Vec<Ipv4Addr> = plan.bridges.iter().map(|bridge| bridge.gateway()).collect();
@@ -222,7 +222,7 @@ mod tests {
         );
         assert!(
             text.contains(
-                "set neighbours { type ipv4_addr; flags interval; elements = { 10.42.7.0/25 }; }"
+                "set neighbours { type ipv4_addr; flags interval; auto-merge; elements = { 10.42.7.0/25 }; }"
             ),
             "{text}"
         );

@@ -11,18 +11,20 @@ fn node(name: &str, range: &str, boot: &str, address: &str) -> Value {
 }
 
 #[test]
-fn a_foreign_route_into_the_overflow_range_takes_only_that_range() {
-    let pods = Range::parse("10.42.0.0/16").unwrap();
-    let mut ranges = vec![pods, OVERFLOW];
-    let own = json!({"type": "local", "dst": "250.0.0.0/7", "dev": "lo", "protocol": "67"});
-    assert_eq!(yield_overflow(&mut ranges, &[own]), None);
-    assert_eq!(ranges, [pods, OVERFLOW]);
-
-    let routes = [json!({"dst": "250.0.0.0/8", "dev": "fan-250"})];
-    let route = yield_overflow(&mut ranges, &routes);
-    assert_eq!(route.as_deref(), Some("250.0.0.0/8 dev fan-250"));
-    assert_eq!(ranges, [pods]);
-    assert_eq!(tools::foreign_route(&routes, &ranges, &[]), None);
+fn the_condition_names_foreign_routes_but_not_the_bridges_of_other_clusters() {
+    let ranges = [Range::parse("10.42.0.0/16").unwrap(), OVERFLOW];
+    let routes = [
+        json!({"dst": "10.42.2.0/25", "dev": "coracle0a2a0200"}),
+        json!({"dst": "10.42.3.0/25", "dev": "coracle-veth"}),
+        json!({"dst": "250.0.0.0/8", "dev": "fan-250"}),
+    ];
+    let foreign = tools::foreign_routes(&routes, &ranges, &[]);
+    assert_eq!(foreign.len(), 3);
+    assert_eq!(describe_yielded(&foreign[..1]), None);
+    assert_eq!(
+        describe_yielded(&foreign).unwrap(),
+        ", except at the addresses of 10.42.3.0/25 dev coracle-veth, 250.0.0.0/8 dev fan-250"
+    );
 }
 
 #[test]

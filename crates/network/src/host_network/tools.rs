@@ -1,5 +1,5 @@
 //! The programs that change the host's network: `nft` for the table, `ip` for the routes, and
-//! `iptables-nft` for the queue.
+//! `iptables-nft` for the queue and the firewall.
 //!
 //! Using these programs instead of netlink has two advantages. The kernel applies a rules file
 //! atomically, and an administrator can read the same text with the same program.
@@ -62,7 +62,7 @@ async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> io::Resu
     let mut child = command.spawn().map_err(|error| {
         io::Error::new(
             error.kind(),
-            format!("cannot run {program}, which the host's network needs: {error}"),
+            format!("cannot run {program}, which the host's network needs: {error}; install it, as with `sudo apt install nftables iproute2 iptables`"),
         )
     })?;
     if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
@@ -90,32 +90,71 @@ pub(super) async fn listed() -> io::Result<String> {
     run("nft", &["list", "table", "inet", TABLE], None).await
 }
 
-/// Adds the rules that send marked packets to the queue. Some kernels have iptables' target and
-/// lack nftables' `queue`.
-pub(super) async fn add_queue_rules() -> io::Result<()> {
-    for chain in QUEUE_CHAINS {
-        if queue_rule("--check", chain).await.is_err() {
-            queue_rule("--insert", chain).await?;
+/// A rule in one of iptables' tables.
+struct Rule {
+    table: &'static str,
+    /// The chain, the matches and the target.
+    words: String,
+}
+
+impl Rule {
+    /// Sends marked packets to the queue. Some kernels have iptables' target and lack nftables'
+    /// `queue`.
+    fn queue(chain: &str) -> Self {
+        let mark = queue::QUEUED;
+        let number = queue::NUMBER;
+        Self {
+            table: "mangle",
+            words: format!(
+                "{chain} -m mark --mark {mark} -j NFQUEUE --queue-num {number} --queue-bypass"
+            ),
         }
+    }
+
+    /// Lets the redirected traffic of containers through ufw, as firewalld does by itself. An
+    /// `accept` in Coracle's own table would not keep another table from dropping it.
+    fn firewall() -> Self {
+        Self {
+            table: "filter",
+            words: format!("INPUT -i {BRIDGE}+ -m conntrack --ctstate DNAT -j ACCEPT"),
+        }
+    }
+
+    async fn run(&self, verb: &str) -> io::Result<()> {
+        let mut words = vec!["-t", self.table, verb];
+        words.extend(self.words.split(' '));
+        run("iptables-nft", &words, None).await.map(drop)
+    }
+
+    async fn ensure(&self) -> io::Result<()> {
+        if self.run("--check").await.is_err() {
+            self.run("--insert").await?;
+        }
+        Ok(())
+    }
+}
+
+/// Adds the rules for the firewall and the queue. An error is about the queue.
+pub(super) async fn add_queue_rules() -> io::Result<()> {
+    // Most machines need no such rule, and the check of containers notices if this one does.
+    if let Err(error) = Rule::firewall().ensure().await {
+        tracing::debug!(%error, "cannot let containers through the firewall");
+    }
+    for rule in QUEUE_CHAINS.map(Rule::queue) {
+        rule.ensure().await?;
     }
     Ok(())
 }
 
-async fn queue_rule(verb: &str, chain: &str) -> io::Result<String> {
-    let mark = queue::QUEUED;
-    let number = queue::NUMBER;
-    let rule = format!(
-        "-t mangle {verb} {chain} -m mark --mark {mark} -j NFQUEUE --queue-num {number} --queue-bypass"
-    );
-    let words: Vec<&str> = rule.split(' ').collect();
-    run("iptables-nft", &words, None).await
-}
-
-/// Removes the table and the queue's rules.
+/// Removes the table and the rules in iptables.
 pub(super) async fn remove() -> io::Result<()> {
-    for chain in QUEUE_CHAINS {
+    for rule in QUEUE_CHAINS
+        .map(Rule::queue)
+        .into_iter()
+        .chain([Rule::firewall()])
+    {
         // Errors are harmless, because a leftover rule matches nothing without the table.
-        let _ = queue_rule("--delete", chain).await;
+        let _ = rule.run("--delete").await;
     }
     run("nft", &["delete", "table", "inet", TABLE], None)
         .await
@@ -172,43 +211,37 @@ pub(super) fn are_routed(routes: &[Value], ranges: &[Range]) -> bool {
     })
 }
 
-/// Finds a route into one of the ranges that another program added. Routes to Coracle's bridges do
-/// not count.
-pub(super) fn foreign_route(
-    routes: &[Value],
-    ranges: &[Range],
-    bridges: &[Range],
-) -> Option<String> {
-    let is_foreign = |route: &&Value| {
-        let Some(to) = to(route) else { return false };
-        let inside = ranges
-            .iter()
-            .any(|range| range.prefix <= to.prefix && range.contains(to.network.into()));
-        inside && !is_ours(route) && !bridges.contains(&to)
-    };
-    let route = routes.iter().find(is_foreign)?;
-    Some(format!(
-        "{} dev {}",
-        route["dst"].as_str().unwrap_or_default(),
-        route["dev"].as_str().unwrap_or("?")
-    ))
+/// A route that another program or cluster has added.
+#[derive(Debug)]
+pub(super) struct Route {
+    pub(super) to: Range,
+    device: String,
 }
 
-/// Returns the ranges of other Coracle clusters' bridges on this host, recognized by their
-/// interface names.
-pub(super) fn neighbors(routes: &[Value], own: &[Range]) -> Vec<Range> {
-    let is_bridge = |route: &&Value| {
-        let name = route["dev"]
-            .as_str()
-            .and_then(|name| name.strip_prefix(BRIDGE))
-            .unwrap_or_default();
-        name.len() == 8 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
-    };
-    let mut ranges: Vec<Range> = routes.iter().filter(is_bridge).filter_map(to).collect();
-    ranges.retain(|range| !own.contains(range));
-    ranges.sort_unstable();
-    ranges.dedup();
-    ranges
+impl Route {
+    /// Whether it leads to the containers of a Coracle node, judging by the interface's name.
+    pub(super) fn is_to_bridge(&self) -> bool {
+        let suffix = self.device.strip_prefix(BRIDGE).unwrap_or_default();
+        suffix.len() == 8 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+}
+
+impl std::fmt::Display for Route {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} dev {}", self.to, self.device)
+    }
+}
+
+/// Returns the routes into these ranges, except for this cluster's own and those to its `bridges`.
+pub(super) fn foreign_routes(routes: &[Value], ranges: &[Range], bridges: &[Range]) -> Vec<Route> {
+    let foreign = routes.iter().filter(|route| !is_ours(route));
+    let inside = foreign.filter_map(|route| {
+        let to = to(route)?;
+        let covers = |range: &Range| range.prefix <= to.prefix && range.contains(to.network.into());
+        let device = route["dev"].as_str().unwrap_or("?").to_owned();
+        (ranges.iter().any(covers) && !bridges.contains(&to)).then_some(Route { to, device })
+    });
+    inside.collect()
 }
 
 fn is_ours(route: &Value) -> bool {
@@ -232,7 +265,11 @@ mod tests {
         let range = |text: &str| Range::parse(text).unwrap();
         let ranges = [range("10.42.0.0/16"), range("10.43.0.0/16")];
         let bridges = [range("10.42.1.0/25")];
-        let foreign = |routes: &[Value]| foreign_route(routes, &ranges, &bridges);
+        let foreign = |routes: &[Value]| {
+            foreign_routes(routes, &ranges, &bridges)
+                .first()
+                .map(ToString::to_string)
+        };
         let usual = [
             json!({"dst": "default", "dev": "eth0"}),
             json!({"dst": "10.0.0.0/8", "dev": "vpn0"}),
@@ -246,27 +283,7 @@ mod tests {
         assert_eq!(foreign(&other), Some("10.42.0.0/24 dev cni0".into()));
         assert_eq!(
             foreign(&[json!({"dst": "10.43.0.7", "dev": "eth1"})]),
-            Some("10.43.0.7 dev eth1".into())
+            Some("10.43.0.7/32 dev eth1".into())
         );
-    }
-
-    #[test]
-    fn the_bridges_of_other_clusters_of_this_host_are_known_by_their_names() {
-        let range = |text: &str| Range::parse(text).unwrap();
-        let route =
-            |range: &str, device: &str| json!({"dst": range, "dev": device, "protocol": "kernel"});
-        let routes = [
-            route("10.42.1.0/25", "coracle0a2a0100"),
-            route("10.42.2.0/25", "coracle0a2a0200"),
-            route("10.42.3.0/25", "coracle-veth"),
-            route("10.42.4.0/25", "docker0"),
-        ];
-        assert_eq!(
-            neighbors(&routes, &[range("10.42.1.0/25")]),
-            [range("10.42.2.0/25")]
-        );
-        let known = [range("10.42.1.0/25"), range("10.42.2.0/25")];
-        let foreign = foreign_route(&routes[..2], &[range("10.42.0.0/16")], &known);
-        assert_eq!(foreign, None, "they are in nobody's way");
     }
 }

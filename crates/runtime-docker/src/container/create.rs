@@ -75,13 +75,6 @@ pub(crate) fn sandbox(
             .get_or_insert_default()
             .push(binding);
     }
-    let endpoint = EndpointSettings {
-        ipam_config: Some(EndpointIpamConfig {
-            ipv4_address: Some(sandbox.address.to_string()),
-            ..EndpointIpamConfig::default()
-        }),
-        ..EndpointSettings::default()
-    };
     // The sandbox runs a few instructions of ours that only sleep. Building a seccomp filter takes
     // a tenth of a pod's startup, and only helps if the pod's containers can see and hijack the
     // process.
@@ -90,15 +83,12 @@ pub(crate) fn sandbox(
         security.push("seccomp=unconfined".into());
     }
     let network = options.network();
-    let endpoints = HashMap::from([(network.clone(), endpoint)]);
     ContainerCreateBody {
         image: Some(sandbox_image::NAME.into()),
         hostname: Some(sandbox.hostname.clone()).filter(|_| !spaces.host_network),
         labels: Some(labels::of_sandbox(options, sandbox, fingerprint(sandbox))),
         exposed_ports: Some(ports().map(key).collect()),
-        networking_config: (!spaces.host_network).then_some(NetworkingConfig {
-            endpoints_config: Some(endpoints),
-        }),
+        networking_config: (!spaces.host_network).then(|| at_address(&network, sandbox.address)),
         host_config: Some(HostConfig {
             network_mode: Some(if spaces.host_network {
                 "host".into()
@@ -146,6 +136,20 @@ fn upstream_servers(sandbox: &Sandbox) -> Vec<String> {
         .filter(is_usable)
         .cloned()
         .collect()
+}
+
+/// Gives a container a fixed address in a network.
+pub(crate) fn at_address(network: &str, address: std::net::IpAddr) -> NetworkingConfig {
+    let endpoint = EndpointSettings {
+        ipam_config: Some(EndpointIpamConfig {
+            ipv4_address: Some(address.to_string()),
+            ..EndpointIpamConfig::default()
+        }),
+        ..EndpointSettings::default()
+    };
+    NetworkingConfig {
+        endpoints_config: Some(HashMap::from([(network.to_owned(), endpoint)])),
+    }
 }
 
 /// Builds the request for the container that keeps a pod's in-memory volumes mounted. `volumes`
@@ -299,6 +303,14 @@ fn host_config(
     }
     limit(&mut config, &spec.limits);
     Ok(config)
+}
+
+/// Replaces the settings of a pod's container that Podman rejects.
+pub(crate) fn adapt_to_podman(config: &mut HostConfig) {
+    config.log_config = Some(HostConfigLogConfig {
+        typ: Some("k8s-file".into()),
+        config: Some([("max-size".to_owned(), LOG_FILE_SIZE.to_owned())].into()),
+    });
 }
 
 /// Translates `resources` into the container's cgroup settings.

@@ -3,6 +3,7 @@
 
 use bollard::ClientVersion;
 use bollard::models::ImageInspect;
+use coracle_api::well_known::{BUILT_IMAGE_HOST, DEV_IMAGE_HOST};
 use coracle_runtime::{canonical_image_name, image_id, repository_of};
 
 /// The first API version in which the containerd image store reports an image's origin.
@@ -24,6 +25,13 @@ pub(super) fn of(name: &str, found: &ImageInspect, version: &ClientVersion) -> O
     let Some(repository) = repository(name) else {
         return Origin::Unknown;
     };
+    // No registry has these hosts. Podman and the containerd store give their images digests too.
+    if matches!(
+        repository.split_once('/'),
+        Some((BUILT_IMAGE_HOST | DEV_IMAGE_HOST, _))
+    ) {
+        return Origin::Machine;
+    }
     let is_from_registry = if is_in_containerd(found) {
         if (version.major_version, version.minor_version) < IDENTITY_API {
             return Origin::Unknown;

@@ -7,10 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_fuse::{Mount, Pinned};
+use coracle_os::task::spawn_on_thread;
 use coracle_runtime::budget::{Budgets, Guard, Owner};
-use coracle_runtime::{ContainerError, ContainerSpec, FsGroupChangePolicy};
+use coracle_runtime::{
+    ContainerError, ContainerSpec, FsGroupChangePolicy, RuntimeError, RuntimeEvent, RuntimeHost,
+};
 use coracle_sandbox::open_files;
 use coracle_sandbox::pod_files::relative;
 use coracle_sandbox::replicated::{Frontend, MountError, attach, open};
@@ -27,6 +31,34 @@ const GROUP_DIRECTORY: u32 = 0o2770;
 const GROUP_FILE: u32 = 0o660;
 /// A mount keeps its connection and its mount point open.
 const MOUNT_DESCRIPTORS: u64 = 2;
+/// The interval between checks on a machine without FUSE.
+const FUSE_RETRY: Duration = Duration::from_secs(5);
+
+/// Reports whether this process can mount volumes, and keeps checking until it can.
+pub(crate) async fn report_fuse(host: Arc<dyn RuntimeHost>) {
+    let mut reported = None;
+    loop {
+        let remedy = coracle_fuse::remedy();
+        let checked = spawn_on_thread(coracle_fuse::check).await;
+        let Err(error) = checked.map_err(io::Error::other).flatten() else {
+            return host.event(RuntimeEvent::Fuse(Ok(())));
+        };
+        if reported.replace(remedy) != Some(remedy) {
+            let advice = remedy.map_or_else(|| error.to_string(), str::to_owned);
+            let message = format!(
+                "containers cannot mount replicated claims, because FUSE is not set up: {advice}"
+            );
+            host.event(RuntimeEvent::Fuse(Err(RuntimeError::new(message))));
+        }
+        // An attempt starts programs, so none is made while it is sure to fail.
+        loop {
+            tokio::time::sleep(FUSE_RETRY).await;
+            if remedy.is_none() || coracle_fuse::remedy() != remedy {
+                break;
+            }
+        }
+    }
+}
 
 /// A pod's share of a mounted volume. The volume is unmounted when the last one is dropped.
 #[derive(Clone, Debug)]

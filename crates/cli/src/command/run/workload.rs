@@ -8,7 +8,7 @@ use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
 use coracle_api::json::{items, text};
 use coracle_api::name::dns_1035_label;
-use coracle_api::well_known::{DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
+use coracle_api::well_known::{BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
 use coracle_why::{Explanation, Verdict};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -66,7 +66,7 @@ impl Manager {
     /// Returns the part of a program's image names that precedes the tag.
     fn repository(self, name: &str) -> String {
         match self {
-            Self::Run => format!("coracle.local/{name}"),
+            Self::Run => format!("{BUILT_IMAGE_HOST}/{name}"),
             Self::Dev => format!("{DEV_IMAGE_HOST}/{name}"),
         }
     }

@@ -14,8 +14,9 @@ use crate::{connection, kubeconfig, member_options};
 
 /// The environment variables that a service inherits. They affect logging and where a member finds
 /// its keys, Docker Engine and registry credentials.
-const VARIABLES: [&str; 4] = [
+const VARIABLES: [&str; 5] = [
     "XDG_CONFIG_HOME",
+    "DOCKER_CONTEXT",
     "DOCKER_HOST",
     "DOCKER_CONFIG",
     "RUST_LOG",
