@@ -22,7 +22,7 @@ tests! {
     a_machine_joins_at_a_forwarded_port_and_remembers_it: [Namespaces, Program("nft"), Members(2)],
     a_machine_that_starts_alone_runs_its_pods_until_it_sees_their_deletion: [Namespaces, Program("curl"), Members(3)],
     a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it: [Namespaces, Program("faketime"), Members(3)],
-    a_machine_that_lost_its_data_joins_again_and_takes_its_old_vote: [Namespaces, Members(3)],
+    a_machine_that_lost_its_data_joins_again_and_takes_its_old_name_and_vote: [Namespaces, Members(3)],
     a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing: [Namespaces, Members(3)],
     a_log_entry_that_takes_seconds_to_cross_a_slow_link_arrives: [Namespaces, Program("tc"), Members(3)],
     pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Namespaces, Members(3)],
@@ -888,7 +888,7 @@ fn a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it() {
     }
 }
 
-fn a_machine_that_lost_its_data_joins_again_and_takes_its_old_vote() {
+fn a_machine_that_lost_its_data_joins_again_and_takes_its_old_name_and_vote() {
     let mut machines = Machines::up();
     machines
         .members
@@ -904,23 +904,24 @@ fn a_machine_that_lost_its_data_joins_again_and_takes_its_old_vote() {
         .split_whitespace()
         .find(|word| word.contains("::"))
         .expect("it prints the token");
-    machines.join(&format!("coracle join 10.77.0.1:6443 --token {token}"));
-    eventually("the status offers to replace the old member", || {
-        let status = machines
-            .hosts
-            .run_on(2, &machines.members[2], &["status"])
-            .stdout;
-        if status.contains("coracle members remove 3") {
-            Ok(())
-        } else {
-            Err(status)
-        }
+    let join = format!("coracle join 10.77.0.1:6443 --token {token}");
+
+    let mut worker = Cluster::not_started();
+    let program = machines.hosts.on(2, &crate::harness::program(worker.directory()));
+    let command = format!("{join} --name host-2 --worker");
+    worker.begin(program, &Vec::from_iter(command.split(' ').skip(1)));
+    eventually("a worker is told who can give it the name", || {
+        let output = worker.output();
+        let has_advice = output.contains("coracle members remove 3");
+        has_advice.then_some(()).ok_or(output)
     });
-    machines
-        .hosts
-        .run_on(2, &machines.members[2], &["members", "remove", "3"])
-        .ok();
+    drop(worker);
+
+    machines.join(&join);
     machines.until_three_vote();
+    let table = machines.table(0);
+    let names: Vec<&str> = table.iter().map(|row| row[1].as_str()).collect();
+    assert_eq!(names, ["host-0", "host-1", "host-2"]);
     machines.hosts.plug(0, false);
     machines.write_through(2, "one-more-may-go");
 }

@@ -3,11 +3,17 @@
 //!
 //! A machine that got no response repeats its join. It is recognized by its key, gets the same
 //! record again, and does not use up the token a second time.
+//!
+//! A reinstalled machine has a new key. It is recognized by its name and address, and the same
+//! write removes its former member.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coracle_api::resources::NODES;
+use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
+use coracle_api::storage::attribute;
+use coracle_api::typed::Node;
 use coracle_api::{ObjectKey, Reason, Status};
 use coracle_raft::MemberId;
 use coracle_store::{Transaction, View};
@@ -34,6 +40,8 @@ pub struct Admit {
     pub identity: String,
     /// Whether the machine joins as a worker.
     pub is_worker: bool,
+    /// The members that the admitting one cannot reach.
+    pub unresponsive: Vec<MemberId>,
 }
 
 /// A machine that is in the member list.
@@ -122,6 +130,12 @@ impl Admit {
 
         let id = MemberRecord::next_id(view);
         let mut transaction = token.spend(id)?;
+        if let Some(former) = self.former_member(view, &members)? {
+            let removal = former.remove(view).expect("the member is listed");
+            transaction.preconditions.extend(removal.preconditions);
+            transaction.writes.extend(removal.writes);
+            members.retain(|record| record.id != former.id);
+        }
         // A worker must not get the pods of a node that has no member, such as a fake one.
         let is_taken = |name: &str| {
             members.iter().any(|record| record.name == name)
@@ -147,6 +161,49 @@ impl Admit {
         transaction.preconditions.extend(creation.preconditions);
         transaction.writes.extend(creation.writes);
         Ok((record, transaction))
+    }
+
+    /// Returns the member that this machine was before it lost its data directory. Fails if only an
+    /// administrator can tell, or should decide.
+    fn former_member(
+        &self,
+        view: &View,
+        members: &[MemberRecord],
+    ) -> Result<Option<MemberRecord>, Status> {
+        let name = &self.name;
+        let namesake = members.iter().find(|record| record.name == *name);
+        let node = view.object(&ObjectKey::new(NODES, "", name));
+        let (Some(namesake), Some(node)) = (namesake, node) else {
+            return Ok(None);
+        };
+        let is_lost = self.unresponsive.contains(&namesake.id)
+            || Node(&node.value(None)).ready().status() == "Unknown";
+        let first = |addresses: &[String]| addresses.first()?.parse::<SocketAddr>().ok();
+        let (Some(new), Some(old)) = (first(&self.addresses), first(&namesake.addresses)) else {
+            return Ok(None);
+        };
+        let shares_machine = new != old && (new.ip() == old.ip() || new.ip().is_loopback());
+        if !is_lost || shares_machine {
+            return Ok(None);
+        }
+        let mut local_volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, name);
+        let doubt = if self.is_worker || !namesake.wants.is_full() {
+            // A worker's token must not remove a member, or obtain its pods.
+            "only a full member can replace another"
+        } else if new != old {
+            "it had another address"
+        } else if local_volumes.next().is_some() {
+            "it has the only copy of a claim"
+        } else {
+            return Ok(Some(namesake.clone()));
+        };
+        let message = format!(
+            "the name {name} belongs to a member that does not respond, but {doubt}; if this is \
+             that machine, run `coracle members remove {}` on another member and join with a new \
+             token; otherwise choose another --name",
+            namesake.id.0
+        );
+        Err(Status::failure(409, Some(Reason::Conflict), message))
     }
 }
 
