@@ -11,6 +11,7 @@ mod misplaced_pods;
 mod removed_nodes;
 mod scale_from_zero;
 mod signer;
+mod standby_images;
 mod token_secrets;
 mod volume_copies;
 mod volume_directories;
@@ -20,10 +21,11 @@ mod volume_retention;
 use std::fmt;
 use std::time::Duration;
 
+use coracle_api::events::{EventRecord, EventRecorder, EventWrite};
 use coracle_api::resources::NODES;
 use coracle_api::typed::Node;
 use coracle_api::{Method, Object, ObjectKey, Request, Response, UserInfo};
-use coracle_base::Now;
+use coracle_base::{Now, Rng};
 use coracle_controllers::Watch;
 use coracle_scheduler::NodeRuntimes;
 use coracle_store::View;
@@ -41,6 +43,7 @@ pub use self::misplaced_pods::MisplacedPods;
 pub use self::removed_nodes::RemovedNodes;
 pub use self::scale_from_zero::{ScaleFromZero, StartEnded};
 pub use self::signer::{Issue, Requested, Signer};
+pub use self::standby_images::{StandbyCall, StandbyImage, StandbyImages};
 pub use self::token_secrets::TokenSecrets;
 pub use self::volume_copies::{CopyCall, CopyOutcome, HistoryPoint, PlacedVolume, VolumeCopies};
 pub use self::volume_directories::{DirectoryCall, Found, VolumeDirectories};
@@ -111,6 +114,17 @@ fn deletion_of(pod: &Object, user: &str) -> Request {
     );
     Request::new(Method::Delete, path, UserInfo::admin(user))
         .json(json!({"preconditions": {"uid": pod.metadata().uid}}))
+}
+
+/// Builds the request for a node's Event that happens once, so that there is nothing to count.
+fn event_request(component: &str, node: &str, record: &EventRecord, now: Now) -> Option<Request> {
+    let mut rng = Rng::seeded(now.mono.as_nanos());
+    let write = EventRecorder::default().record(component, Some(node), record, now, &mut rng);
+    let EventWrite::Create { namespace, object } = write? else {
+        return None;
+    };
+    let path = format!("/api/v1/namespaces/{namespace}/events");
+    Some(Request::new(Method::Post, path, UserInfo::node(node)).json(object))
 }
 
 /// Why the driver could not perform an operation for a controller.

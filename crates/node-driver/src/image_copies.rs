@@ -7,6 +7,7 @@
 mod error;
 pub(crate) mod notes;
 mod removal;
+mod standby;
 pub(crate) mod store;
 mod task;
 
@@ -89,6 +90,7 @@ struct Node {
     has_unlisted: Notify,
     wasm_slots: Budget,
     container_slots: Budget,
+    standby: Mutex<standby::Standby>,
 }
 
 /// Whom an image is fetched for.
@@ -171,6 +173,7 @@ impl ImageNodes {
             has_unlisted: Notify::new(),
             wasm_slots: budgets.of(WASM_SLOTS, slots),
             container_slots: budgets.of(CONTAINER_SLOTS, slots),
+            standby: Mutex::default(),
         };
         self.nodes.write().insert(node.to_owned(), Arc::new(added));
     }

@@ -20,7 +20,7 @@ use coracle_node::{Input, NodeAgent, SHUTDOWN_GRACE_MAX};
 use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_runtime::budget::Budgets;
-use coracle_runtime::{ContainerId, ImageError, Runtime, RuntimeCommand, RuntimeEvent};
+use coracle_runtime::{ContainerId, ImageError, PullPolicy, Runtime, RuntimeCommand, RuntimeEvent};
 use coracle_volume_driver::{Unsaved, VolumeHosts};
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
@@ -463,6 +463,9 @@ impl NodeLoop {
     }
 
     fn step(&mut self, input: NodeSetInput) {
+        if let NodeSetInput::Agent(node, Input::Runtime(event)) = &input {
+            self.effects.api.nodes().images.observe(node, event);
+        }
         for (node, output) in self.set.step(self.effects.api.replica().now(), input) {
             self.effects.execute(node, output);
         }
@@ -472,7 +475,7 @@ impl NodeLoop {
 impl Effects {
     /// Forwards a command to a node's runtime. Before a pull, it fetches the cluster's imported
     /// image of that name.
-    fn command(&self, node: Arc<str>, command: RuntimeCommand) {
+    fn command(&self, node: Arc<str>, mut command: RuntimeCommand) {
         let runtime = Arc::clone(&self.real[&node].runtime);
         if let Some(recorder) = self.logs.recorder() {
             match &command {
@@ -486,8 +489,8 @@ impl Effects {
             }
         }
         let RuntimeCommand::PullImage {
-            pull, owner, image, ..
-        } = &command
+            pull, owner, image, policy, ..
+        } = &mut command
         else {
             return runtime.command(command);
         };
@@ -495,6 +498,9 @@ impl Effects {
         let image = image.clone();
         let copies = self.api.copies();
         let messages = self.messages.clone();
+        if *policy == PullPolicy::Always && copies.is_failing_over(&image) {
+            *policy = PullPolicy::IfNotPresent;
+        }
         if !copies.needs_check(&image) {
             return runtime.command(command);
         }

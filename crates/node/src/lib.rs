@@ -43,5 +43,5 @@ pub use pod_worker::shutdown::SHUTDOWN_GRACE_MAX;
 pub use pod_worker::tokens::TokenCheckpoint;
 pub use reasons::exit_reason;
 pub use restart::Termination;
-pub use spec::credentials::{DockerConfigError, Keyring};
+pub use spec::credentials::{DockerConfigError, Keyring, pull_logins};
 pub use spec::feature::RuntimeFeature;

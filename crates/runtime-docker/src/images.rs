@@ -23,6 +23,7 @@ pub(crate) mod copy;
 mod fetched;
 mod load;
 mod origin;
+pub(crate) mod pins;
 
 pub(crate) use fetched::Fetched;
 pub(crate) use load::load;

@@ -25,6 +25,9 @@ pub(crate) const SANDBOX: &str = "coracle.dev/sandbox";
 /// Marks a container that mounts a replicated volume, and so cannot outlive this process.
 pub(crate) const REPLICATED: &str = "coracle.dev/replicated";
 
+/// The node for which a container protects its image from removal (`images/pins.rs`).
+pub(crate) const PINNED_FOR: &str = "coracle.dev/pinned-for";
+
 /// Docker's label maps are hash maps. Nothing here depends on their order.
 pub(crate) type Labels = HashMap<String, String>;
 

@@ -174,6 +174,25 @@ impl DockerRuntime {
         Ok(crate::EngineImages(self.shared.engine.client()?))
     }
 
+    /// Protects exactly the images with these IDs from the Engine's prune commands, until the node
+    /// stops.
+    pub async fn pin_images(&self, ids: BTreeSet<String>) -> Result<(), DockerError> {
+        let had_pins = self.shared.has_pins.fetch_or(!ids.is_empty(), Ordering::AcqRel);
+        if ids.is_empty() && !had_pins {
+            return Ok(());
+        }
+        let shared = Arc::clone(&self.shared);
+        // The task outlives its caller, so that a shutdown can wait for a half-made pin.
+        let pinning = coracle_os::task::spawn(async move {
+            let Ok(_permit) = shared.changes.acquire().await else {
+                return Ok(());
+            };
+            let docker = shared.engine.client()?;
+            images::pins::set(&docker, &shared.options, &ids).await
+        });
+        pinning.await.map_err(DockerError::Task)?
+    }
+
     /// Loads a `docker save` archive into the Engine and tags its image as `name`.
     ///
     /// # Errors
@@ -202,6 +221,11 @@ impl DockerRuntime {
         )
         .await;
         self.shared.changes.close();
+        if self.shared.has_pins.load(Ordering::Acquire)
+            && let Err(error) = images::pins::set(&docker, &self.shared.options, &BTreeSet::new()).await
+        {
+            tracing::warn!(%error, "cannot remove the containers that pin images");
+        }
         let found = match watcher::list(&self.shared, &docker).await {
             Ok(found) => found,
             Err(error) => {

@@ -162,6 +162,12 @@ pub(crate) fn archive(architecture: &str) -> io::Result<Vec<u8>> {
     ])
 }
 
+/// Returns an archive that holds only the sandbox's program, under this name.
+pub(crate) fn program_archive(architecture: &str, name: &str) -> io::Result<Vec<u8>> {
+    let (_, machine, code) = program(architecture).ok_or(io::ErrorKind::Unsupported)?;
+    tar(&[(name, &elf(machine, code), 0o755)])
+}
+
 fn tar(files: &[(&str, &[u8], u32)]) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (path, contents, mode) in files {

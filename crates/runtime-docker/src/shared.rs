@@ -128,6 +128,8 @@ pub(crate) struct Shared {
     /// A task holds one of these [`CHANGE_PERMITS`] while it changes a pod in the Engine. Shutdown
     /// closes the semaphore.
     pub(crate) changes: tokio::sync::Semaphore,
+    /// Whether the node has ever pinned an image.
+    pub(crate) has_pins: AtomicBool,
     starts: Budget,
     pub(crate) file_threads: Budget,
     /// The owner of work for no particular pod. It ends when the node stops.
@@ -162,6 +164,7 @@ impl Shared {
             protection_known: tokio::sync::Mutex::default(),
             network_ready: tokio::sync::Mutex::new(false),
             changes: tokio::sync::Semaphore::new(CHANGE_PERMITS as usize),
+            has_pins: AtomicBool::new(false),
             starts: budgets.part(STARTS, limit_with_share(STARTS_MAX)),
             file_threads: budgets.part(FILE_THREADS, FILE_THREADS_MAX),
             owner: Owner::new("runtime", "", "docker"),

@@ -23,4 +23,4 @@ mod volumes;
 pub use decision::{Decision, Victim};
 pub use events::{SchedulerEvent, SeriesRecorder};
 pub use runtimes::{Needs, NodeRuntimes};
-pub use scheduler::{Forecast, Misfit, Scheduler, fits_elsewhere, lasting_claims};
+pub use scheduler::{Forecast, Misfit, Scheduler, allows, fits_elsewhere, lasting_claims};

@@ -20,7 +20,7 @@ use coracle_store::{Change, Sweep, View};
 
 pub use self::forecast::{Forecast, Misfit, lasting_claims};
 use self::reservation::Reservation;
-pub use self::search::fits_elsewhere;
+pub use self::search::{allows, fits_elsewhere};
 use crate::cluster_view::{ClusterView, NodeSpec};
 use crate::decision::Decision;
 use crate::pod_info::{PodInfo, Shared};

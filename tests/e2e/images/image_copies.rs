@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Cluster, Docker, Engine, Guest, Options, Registry, eventually, machines, unique,
+    Cluster, Docker, Engine, Guest, Options, PASSWORD, Registry, USER, eventually, machines, unique,
 };
 use crate::tests;
 
@@ -17,6 +17,7 @@ tests! {
     a_built_image_reaches_the_other_engine_and_a_backup: [Docker, OwnDocker, Members(3)],
     a_worker_runs_a_built_image_and_cannot_replace_it: [Docker, OwnDocker, Members(2)],
     replicas_of_a_container_image_leave_the_node_without_docker: [Docker, Registry, Members(2)],
+    a_failover_needs_no_registry_even_after_docker_was_pruned: [Docker, OwnDocker, Registry, Members(3)],
 }
 
 /// An image name whose registry does not respond.
@@ -371,4 +372,54 @@ fn replicas_of_a_container_image_leave_the_node_without_docker() {
         );
     }
     other.signal("INT");
+}
+
+fn a_failover_needs_no_registry_even_after_docker_was_pruned() {
+    let engines = [Engine::new(None), Engine::new(None)];
+    let one = Docker::at(&engines[0].host());
+    let two = Docker::without_image(&engines[1].host());
+    let registry = Registry::private();
+    registry.push_container(&one, "container", crate::harness::IMAGE);
+    registry.push("guest", &Guest::new().forever().wat()).ok();
+    let mut a = Cluster::with(&Options {
+        arguments: &["--name", "a", "--docker", one.socket()],
+        ..Options::default()
+    });
+    let login = json!({"auths": {&registry.host: {"username": USER, "password": PASSWORD}}});
+    let secret = json!({
+        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "login"},
+        "type": "kubernetes.io/dockerconfigjson", "stringData": {".dockerconfigjson": login.to_string()},
+    });
+    a.apply(&secret.to_string());
+    for name in ["container", "guest"] {
+        // A name without a tag has the pull policy `Always`.
+        let container = json!({"name": "main", "image": format!("{}/{name}", registry.host)});
+        let pod = json!({"terminationGracePeriodSeconds": 0, "imagePullSecrets": [{"name": "login"}], "containers": [container]});
+        let labels = json!({"app": name});
+        let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec});
+        a.apply(&deployment.to_string());
+    }
+    a.until_ready("deployments");
+    let token = machines::token(&a);
+    let mut b = a.joined(&token, &["--name", "b", "--docker", two.socket()]);
+    let c = a.joined(&token, &["--name", "c"]);
+    let guest = format!("{}/guest", registry.host);
+    let pins = || two.run(&["ps", "-q", "--filter", "label=coracle.dev/pinned-for"]).ok();
+    eventually("the others vote, and have the images", || {
+        let lists = [&b, &c].map(|member| member.coracle(&["image", "list"]).ok());
+        let have_images = lists.iter().all(|list| list.contains(&guest)) && !pins().is_empty();
+        let all_vote = !b.coracle(&["members"]).ok().contains("learner");
+        (have_images && all_vote).then_some(()).ok_or(lists)
+    });
+
+    drop(registry);
+    two.run(&["system", "prune", "--all", "--force"]).ok();
+    a.kill();
+    let moved = "/api/v1/pods?fieldSelector=spec.nodeName!=a,status.phase=Running";
+    b.wait("both pods run elsewhere", moved, |pods| {
+        pods["items"].as_array().is_some_and(|pods| pods.len() == 2)
+    });
+    b.signal("INT");
+    assert_eq!(pins(), "");
 }

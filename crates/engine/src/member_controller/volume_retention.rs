@@ -9,13 +9,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_api::cluster::settings::{ClusterSettings, SETTINGS};
-use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
+use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, RESOURCE_QUOTAS};
 use coracle_api::storage::kept::{KeptFiles, KeptSpec};
 use coracle_api::storage::{MOVED_FROM, attribute};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
-use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Uid, UserInfo};
-use coracle_base::{Instant, Now, Rng};
+use coracle_api::{Object, ObjectKey, Quantity, Request, Uid};
+use coracle_base::{Instant, Now};
 use coracle_controllers::Watch;
 use coracle_store::View;
 use serde_json::Value;
@@ -264,15 +264,7 @@ impl VolumeRetention {
             "KeptFilesPurged",
             message,
         );
-        // Each purge happens once and must be named, so there is nothing to count or combine.
-        let mut rng = Rng::seeded(now.mono.as_nanos());
-        let write =
-            EventRecorder::default().record(Self::NAME, Some(&self.node), &record, now, &mut rng);
-        let EventWrite::Create { namespace, object } = write? else {
-            return None;
-        };
-        let path = format!("/api/v1/namespaces/{namespace}/events");
-        Some(Request::new(Method::Post, path, UserInfo::node(&self.node)).json(object))
+        super::event_request(Self::NAME, &self.node, &record, now)
     }
 }
 

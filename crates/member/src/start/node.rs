@@ -137,6 +137,14 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
             "image replication",
             member.api.copies().run(member.reconciler()),
         );
+        // A worker sees only its own pods.
+        if options.listen.is_some() && !member.api.replica.is_worker {
+            let nodes = Arc::clone(&process.nodes);
+            let name = process.name_of(member.id);
+            let runtime = move || nodes.runtime(&name);
+            let standby = member.api.copies().run_standby(member.reconciler(), runtime);
+            member.spawn("the images for a failover", standby);
+        }
         let misplaced = MisplacedPods {
             node: process.name_of(member.id),
         };

@@ -20,6 +20,10 @@ pub enum ReplicationError {
     NotOnNode,
     #[error("it lacks the image")]
     NotInBackup,
+    #[error("it has too little free disk space")]
+    LowDisk,
+    #[error("{0}")]
+    Pull(String),
     #[error("the image was removed")]
     Removed,
     #[error("the copy does not have the digest {expected}")]

@@ -1,6 +1,8 @@
 //! The interface that image replication needs from a runtime's store.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 
 use coracle_api::cluster::images::ImageVersion;
 use coracle_engine::member_controller::LocalImage;
@@ -33,6 +35,16 @@ pub trait Store: fmt::Debug + Send + Sync {
     /// future has run.
     fn receive<'a>(&'a self, version: &'a ImageVersion, contents: Chunks)
     -> Work<'a, Work<'a, ()>>;
+
+    /// Protects exactly the images with these digests from the store's other users, if it has any.
+    fn pin(&self, _digests: BTreeSet<String>) -> Work<'_, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// The store's directory, if it is outside the node's.
+    fn directory(&self) -> Option<PathBuf> {
+        None
+    }
 
     /// Removes a name. An unknown name is not an error.
     fn remove<'a>(&'a self, name: &'a str) -> Work<'a, ()>;

@@ -150,6 +150,14 @@ impl Store for coracle_runtime_docker::DockerRuntime {
         })
     }
 
+    fn pin(&self, digests: std::collections::BTreeSet<String>) -> Work<'_, ()> {
+        Box::pin(async move { Ok(self.pin_images(digests).await?) })
+    }
+
+    fn directory(&self) -> Option<std::path::PathBuf> {
+        self.root()
+    }
+
     /// Docker Engine does not expose its unpacked layers, and has no API to verify them.
     fn verify<'a>(&'a self, _: &'a str) -> Work<'a, ()> {
         std::future::ready(Ok(())).boxed()

@@ -4,9 +4,11 @@
 //! be equal, and the path is a prefix of the repository. The longest match comes first.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use coracle_api::Object;
 use coracle_api::typed::LocalObjectReference;
 use coracle_api::well_known::{DOCKER_CONFIG_JSON_SECRET, DOCKERCFG_SECRET};
 use coracle_runtime::{Login, canonical_image_name, repository_of};
@@ -223,10 +225,14 @@ pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
 
 /// Returns a pod's logins for an image, and the names of the Secrets that are missing or invalid.
 pub(crate) fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Login>, Vec<String>) {
+of_secrets(pod.namespace(), pull_secrets(pod), image, objects)
+}
+
+fn of_secrets<'a>(namespace: &str, names: impl IntoIterator<Item = &'a str>, image: &str, objects: &Objects) -> (Vec<Login>, Vec<String>) {
     let (mut logins, mut missing): (Vec<Login>, Vec<String>) = Default::default();
-    for name in pull_secrets(pod) {
+    for name in names {
         let mut keyring = Keyring::default();
-        let usable = match objects.secret_of_type(pod.namespace(), name) {
+        let usable = match objects.secret_of_type(namespace, name) {
             None => false,
             Some((kind, data)) => {
                 let key = PULL_SECRETS
@@ -252,6 +258,17 @@ pub(crate) fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Logi
         );
     }
     (logins, missing)
+}
+
+/// Returns the logins that a pod with these `imagePullSecrets` has for an image.
+pub fn pull_logins(namespace: &str, secrets: &[&Arc<Object>], image: &str) -> Vec<Login> {
+    let mut objects = Objects::default();
+    for secret in secrets {
+        objects.insert(Arc::clone(secret));
+    }
+    let names = secrets.iter().map(|secret| &*secret.key().name);
+    let (logins, _unusable) = of_secrets(namespace, names, image, &objects);
+    logins
 }
 
 impl Context<'_> {

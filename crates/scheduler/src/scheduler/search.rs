@@ -11,7 +11,7 @@ use coracle_store::View;
 use super::Scheduler;
 use crate::affinity::TopologyCounts;
 use crate::cluster_view::{Node, ReplicatedVolumes};
-use crate::filter::refusal;
+use crate::filter::{matches_node_affinity, refusal, tolerates_node};
 use crate::pod_info::PodInfo;
 use crate::reasons::{self, Refusal};
 use crate::runtimes::{Needs, NodeRuntimes};
@@ -151,6 +151,15 @@ pub fn fits_elsewhere(view: &View, pod: &Object, nodes: &[&str]) -> bool {
     };
     let found = scheduler.find(view, &replacement, &volumes, &mut Rng::seeded(0));
     found.is_ok()
+}
+
+/// Returns whether a node's labels and taints allow a pod, however full the node is.
+pub fn allows(node: &Arc<Object>, pod: &Object) -> bool {
+    let mut scheduler = Scheduler::new();
+    scheduler.take(node);
+    let pod = PodInfo::of(pod, &mut scheduler.shared);
+    pod.zip(scheduler.cluster.node(&node.key().name))
+        .is_some_and(|(pod, node)| tolerates_node(&pod, node) && matches_node_affinity(&pod, node))
 }
 
 fn has_fuse(node: &Node) -> bool {
