@@ -7,7 +7,8 @@
 //! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short,
 //! wasm-files, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero), volumes (or
 //! volumes-idle, volumes-files, volumes-costs, volumes-commits), plugins (or plugins-new,
-//! plugins-reused, plugins-echo, plugins-deploy, plugins-restart), mounts (or mounts-handover,
+//! plugins-reused, plugins-echo, plugins-deploy, plugins-failover, plugins-restart),
+//! mounts (or mounts-handover,
 //! mounts-untar, mounts-pgbench); all of them without an argument.
 //!
 //! The part volumes-growth needs 25 GiB of disk space, and runs only when it is named.

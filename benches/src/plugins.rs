@@ -17,6 +17,7 @@ use crate::program::output;
 use crate::report::{Report, Target, process_cpu};
 use crate::rounds::{ROUNDS, Subject};
 
+mod failover;
 mod filter;
 mod restart;
 
@@ -37,6 +38,9 @@ pub async fn measure(
         .any(&wanted)
     {
         python(report, &wanted, scratch).await?;
+    }
+    if wanted("plugins-failover") {
+        failover::measure(report).await?;
     }
     if wanted("plugins-restart") {
         restart::measure(report).await?;

@@ -19,6 +19,7 @@ mod images;
 mod internals;
 mod key_values;
 mod library;
+mod lost_members;
 mod outgoing;
 mod plugins;
 mod readme;

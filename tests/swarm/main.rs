@@ -11,6 +11,7 @@ mod deletion;
 mod determinism;
 mod handover;
 mod jobs;
+mod lost_members;
 mod machines;
 mod member_controllers;
 mod members;

@@ -23,22 +23,22 @@ fn pods_on(c: &TestCluster, node: &str) -> usize {
 }
 
 #[test]
-fn the_pods_of_a_dead_node_are_replaced_after_its_grace_and_their_toleration() {
+fn the_last_ready_node_takes_the_pods_of_another_only_after_their_toleration() {
     let mut c = TestCluster::members(1).nodes(2).seed(1).build();
     c.apply("deployment/web replicas=4 image=v1");
     c.run_until_converged();
     assert_eq!((pods_on(&c, "node-1"), pods_on(&c, "node-2")), (2, 2));
     c.kill_node("node-2");
-    c.advance(secs(39));
+    c.advance(secs(6));
     assert_eq!(node_ready(&c, "node-2"), "Ready=True KubeletReady");
-    c.advance(secs(16));
+    c.advance(secs(3));
     assert_eq!(node_ready(&c, "node-2"), "Ready=Unknown NodeStatusUnknown");
     assert_eq!(
         ready_pods(&c),
         2,
         "the pods of a node that is not heard of are not Ready"
     );
-    c.advance(secs(280));
+    c.advance(secs(295));
     assert_eq!(
         pods_on(&c, "node-1"),
         2,

@@ -60,15 +60,19 @@ async fn bytes_per_plugin() -> Result<u64> {
 }
 
 pub(crate) async fn deploy_and_call(cluster: &Cluster, number: u32) -> Result<Plugin<Numbered>> {
-    let component = format!(
+    let plugin = cluster.plugin::<Numbered>(&format!("plugin-{number}"));
+    let plugin = plugin.wasm(numbered(number)).deploy().await?;
+    let call = plugin.call(async |numbered, store| numbered.call_number(store).await);
+    ensure!(call.await? == number);
+    Ok(plugin)
+}
+
+/// A component that returns this number.
+pub(crate) fn numbered(number: u32) -> String {
+    format!(
         r#"(component
     (core module $m (memory 1) (func (export "f") (result i32) (i32.const {number})))
     (core instance $i (instantiate $m))
     (func (export "number") (result u32) (canon lift (core func $i "f"))))"#
-    );
-    let plugin = cluster.plugin::<Numbered>(&format!("plugin-{number}"));
-    let plugin = plugin.wasm(component).deploy().await?;
-    let call = plugin.call(async |numbered, store| numbered.call_number(store).await);
-    ensure!(call.await? == number);
-    Ok(plugin)
+    )
 }

@@ -489,7 +489,11 @@ impl Effects {
             }
         }
         let RuntimeCommand::PullImage {
-            pull, owner, image, policy, ..
+            pull,
+            owner,
+            image,
+            policy,
+            ..
         } = &mut command
         else {
             return runtime.command(command);

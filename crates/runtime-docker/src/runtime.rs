@@ -177,7 +177,10 @@ impl DockerRuntime {
     /// Protects exactly the images with these IDs from the Engine's prune commands, until the node
     /// stops.
     pub async fn pin_images(&self, ids: BTreeSet<String>) -> Result<(), DockerError> {
-        let had_pins = self.shared.has_pins.fetch_or(!ids.is_empty(), Ordering::AcqRel);
+        let had_pins = self
+            .shared
+            .has_pins
+            .fetch_or(!ids.is_empty(), Ordering::AcqRel);
         if ids.is_empty() && !had_pins {
             return Ok(());
         }
@@ -222,7 +225,8 @@ impl DockerRuntime {
         .await;
         self.shared.changes.close();
         if self.shared.has_pins.load(Ordering::Acquire)
-            && let Err(error) = images::pins::set(&docker, &self.shared.options, &BTreeSet::new()).await
+            && let Err(error) =
+                images::pins::set(&docker, &self.shared.options, &BTreeSet::new()).await
         {
             tracing::warn!(%error, "cannot remove the containers that pin images");
         }

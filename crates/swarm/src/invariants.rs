@@ -4,6 +4,7 @@
 mod acknowledged_writes;
 mod agreement;
 pub(crate) mod credentials;
+mod evictions;
 pub(crate) mod image_holders;
 pub(crate) mod image_replicas;
 pub(crate) mod image_versions;
@@ -52,6 +53,7 @@ pub(crate) type Checked = Result<(), Broken>;
 #[derive(Debug, Default)]
 pub(crate) struct Invariants {
     replica_limits: replica_limits::ReplicaLimits,
+    evictions: evictions::Evictions,
     one_instance: one_instance::OneInstance,
     serving: serving::Serving,
     pub(crate) ledger: credentials::Ledger,
@@ -71,6 +73,7 @@ impl Invariants {
     ) -> Checked {
         revisions_rise::check(before, view, changes)?;
         one_instance::changed(changes)?;
+        self.evictions.changed(view, changes)?;
         self.ledger.changed(view, changes)?;
         self.rollout_limits
             .changed(now, view, &self.serving, changes)?;

@@ -13,7 +13,7 @@ pub(crate) const IMAGE: &str = "example.com/notes:1";
 
 pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// A timeout that nothing here should reach. It is far below the six minutes after which the node
+/// A timeout that nothing here should reach. It is far below the five minutes after which the node
 /// lifecycle replaces a pod.
 pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use coracle::Cluster;
 use coracle_why::{Explanation, Overview, Verdict};
-use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{Api, DeleteParams, Patch, PatchParams};
+use kube::api::{Api, Patch, PatchParams};
 use serde_json::json;
 
 use super::{
@@ -117,18 +116,13 @@ async fn the_predicted_workloads_fail_with_their_machine_and_the_others_become_h
     let summary = status(&cluster).await.members.unwrap().summary;
     assert!(summary.ends_with("but some workloads do not."), "{summary}");
 
-    // Each replacement of this pod would be bound to the lost node, and evicted at once.
-    let deployments = Api::<Deployment>::default_namespaced(cluster.client());
-    deployments
-        .delete("named", &DeleteParams::default())
-        .await
-        .unwrap();
-    tokio::time::sleep(Duration::from_mins(1)).await;
     lose_the_third(&cluster).await;
     for name in ["free", "beside", "first", "second"] {
         assert!(is_healthy(&cluster, name).await, "{name}");
     }
-    for name in ["large", "local", "pinned", "tolerant", "web", "set"] {
+    for name in [
+        "large", "local", "named", "pinned", "tolerant", "web", "set",
+    ] {
         assert!(!is_healthy(&cluster, name).await, "{name}");
     }
     assert!(prediction(&cluster, 2).await[0].contains("The cluster would have no majority"));

@@ -405,7 +405,10 @@ fn a_failover_needs_no_registry_even_after_docker_was_pruned() {
     let mut b = a.joined(&token, &["--name", "b", "--docker", two.socket()]);
     let c = a.joined(&token, &["--name", "c"]);
     let guest = format!("{}/guest", registry.host);
-    let pins = || two.run(&["ps", "-q", "--filter", "label=coracle.dev/pinned-for"]).ok();
+    let pins = || {
+        two.run(&["ps", "-q", "--filter", "label=coracle.dev/pinned-for"])
+            .ok()
+    };
     eventually("the others vote, and have the images", || {
         let lists = [&b, &c].map(|member| member.coracle(&["image", "list"]).ok());
         let have_images = lists.iter().all(|list| list.contains(&guest)) && !pins().is_empty();

@@ -907,7 +907,9 @@ fn a_machine_that_lost_its_data_joins_again_and_takes_its_old_name_and_vote() {
     let join = format!("coracle join 10.77.0.1:6443 --token {token}");
 
     let mut worker = Cluster::not_started();
-    let program = machines.hosts.on(2, &crate::harness::program(worker.directory()));
+    let program = machines
+        .hosts
+        .on(2, &crate::harness::program(worker.directory()));
     let command = format!("{join} --name host-2 --worker");
     worker.begin(program, &Vec::from_iter(command.split(' ').skip(1)));
     eventually("a worker is told who can give it the name", || {

@@ -61,7 +61,10 @@ impl StandbyImage {
         own: &NodeRuntimes,
     ) -> Option<Self> {
         let name = canonical_image_name(container.image()).ok()?;
-        let mut statuses = pod.status().container_statuses().chain(pod.status().init_container_statuses());
+        let mut statuses = pod
+            .status()
+            .container_statuses()
+            .chain(pod.status().init_container_statuses());
         let status = statuses.find(|status| status.name() == container.name())?;
         let (scheme, _) = status.container_id().split_once("://")?;
         let runtime = match scheme {
@@ -159,7 +162,10 @@ impl StandbyImages {
         let node = view.object(&ObjectKey::new(NODES, "", &self.node))?;
         let runtimes = NodeRuntimes::of(node)?;
         let mut workloads: BTreeMap<_, Vec<&Arc<Object>>> = BTreeMap::new();
-        for pod in others.iter().flat_map(|name| view.indexed(&PODS, "spec.nodeName", name)) {
+        for pod in others
+            .iter()
+            .flat_map(|name| view.indexed(&PODS, "spec.nodeName", name))
+        {
             if let Some(owner) = pod.metadata().controller().filter(|_| is_serving(pod)) {
                 workloads.entry(&owner.uid).or_default().push(pod);
             }
@@ -173,7 +179,9 @@ impl StandbyImages {
             let value = object.value(None);
             let pod = Pod(&value);
             let containers = pod.spec().init_and_main_containers();
-            for image in containers.filter_map(|it| StandbyImage::of(view, object, pod, it, &runtimes)) {
+            for image in
+                containers.filter_map(|it| StandbyImage::of(view, object, pod, it, &runtimes))
+            {
                 if wanted.len() == STANDBY_IMAGES_MAX {
                     return Some(wanted);
                 }
@@ -198,7 +206,10 @@ impl StandbyImages {
         image: &StandbyImage,
         error: Option<DriverError>,
     ) -> Step<Self> {
-        let last_failure = self.fetches.remove(&image.key()).filter(|last| last.has_failed);
+        let last_failure = self
+            .fetches
+            .remove(&image.key())
+            .filter(|last| last.has_failed);
         let backoff = match (&error, &last_failure) {
             (Some(_), Some(last)) => RETRY_MAX.min(last.backoff * 2),
             _ => INTERVAL,
@@ -219,7 +230,13 @@ impl StandbyImages {
             self.node, image.name
         );
         let uid = image.pod.metadata().uid.as_ref();
-        let record = EventRecord::new(image.pod.key(), uid, EventType::Warning, "NoStandbyImage", message);
+        let record = EventRecord::new(
+            image.pod.key(),
+            uid,
+            EventType::Warning,
+            "NoStandbyImage",
+            message,
+        );
         match event_request(Self::NAME, &self.node, &record, context.now) {
             Some(request) => Step::request(request, move |_, _, _| next_image()),
             None => next_image(),
@@ -239,8 +256,12 @@ fn is_serving(pod: &Object) -> bool {
 
 fn can_move(view: &View, pod: &Object) -> bool {
     let is_local = |claim: &ObjectKey| {
-        view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, &claim_attribute(claim))
-            .any(|volume| !volume.attribute(attribute::NODE).is_empty())
+        view.indexed(
+            &PERSISTENT_VOLUMES,
+            attribute::CLAIM,
+            &claim_attribute(claim),
+        )
+        .any(|volume| !volume.attribute(attribute::NODE).is_empty())
     };
     obstacle_to_replacing(view, pod).is_none()
         && needed_host_path(pod).is_none()
@@ -279,7 +300,8 @@ impl MemberController for StandbyImages {
             });
             let now = context.now.mono;
             let mut images = wanted.into_values();
-            let Some(image) = images.find(|it| this.is_due(it, missing.contains(&it.name), now)) else {
+            let Some(image) = images.find(|it| this.is_due(it, missing.contains(&it.name), now))
+            else {
                 return rest();
             };
             let fetch = StandbyCall::Fetch(Box::new(image.clone()));

@@ -142,7 +142,10 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
             let nodes = Arc::clone(&process.nodes);
             let name = process.name_of(member.id);
             let runtime = move || nodes.runtime(&name);
-            let standby = member.api.copies().run_standby(member.reconciler(), runtime);
+            let standby = member
+                .api
+                .copies()
+                .run_standby(member.reconciler(), runtime);
             member.spawn("the images for a failover", standby);
         }
         let misplaced = MisplacedPods {

@@ -56,10 +56,16 @@ struct Pulled {
 impl Standby {
     fn note_users(&mut self, images: &[StandbyImage]) {
         self.pulled.retain(|name, pulled| {
-            pulled.users.retain(|_, seen| seen.elapsed() < FAILOVER_WINDOW);
-            let same = images.iter().filter(|it| it.name == *name && is_same(&it.id, &pulled.id));
+            pulled
+                .users
+                .retain(|_, seen| seen.elapsed() < FAILOVER_WINDOW);
+            let same = images
+                .iter()
+                .filter(|it| it.name == *name && is_same(&it.id, &pulled.id));
             let nodes = same.flat_map(|image| &image.nodes);
-            pulled.users.extend(nodes.map(|node| (node.clone(), Instant::now())));
+            pulled
+                .users
+                .extend(nodes.map(|node| (node.clone(), Instant::now())));
             !pulled.users.is_empty()
         });
     }
@@ -144,19 +150,26 @@ impl ImageReplicator {
     /// Whether this node has the version of an image that ran on a node that has just been lost, or
     /// is stopping. A replacement starts with that version, without asking the registry.
     pub(crate) fn is_failing_over(&self, image: &str) -> bool {
-        let (Ok(node), Ok(name)) = (self.nodes.get(&self.link.node), canonical_image_name(image)) else {
+        let (Ok(node), Ok(name)) = (self.nodes.get(&self.link.node), canonical_image_name(image))
+        else {
             return false;
         };
         let view = self.link.replica.view();
         let is_down = |user: &str| {
             self.link.remote.is_unresponsive(user)
-                || view.object(&ObjectKey::new(NODES, "", user)).is_none_or(|node| {
-                    let node = node.value(None);
-                    !NodeObject(&node).is_ready() || NodeObject(&node).is_stopping()
-                })
+                || view
+                    .object(&ObjectKey::new(NODES, "", user))
+                    .is_none_or(|node| {
+                        let node = node.value(None);
+                        !NodeObject(&node).is_ready() || NodeObject(&node).is_stopping()
+                    })
         };
         let standby = node.standby.lock();
-        let mut users = standby.pulled.get(&name).into_iter().flat_map(|it| &it.users);
+        let mut users = standby
+            .pulled
+            .get(&name)
+            .into_iter()
+            .flat_map(|it| &it.users);
         users.any(|(user, seen)| seen.elapsed() < FAILOVER_WINDOW && is_down(user))
     }
 
@@ -200,7 +213,10 @@ impl ImageReplicator {
             id = node.pull(runtime, image, policy).await?;
         }
         let users = BTreeMap::new();
-        node.standby.lock().pulled.insert(image.name.clone(), Pulled { id, users });
+        node.standby
+            .lock()
+            .pulled
+            .insert(image.name.clone(), Pulled { id, users });
         Ok(())
     }
 }

@@ -225,10 +225,15 @@ pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
 
 /// Returns a pod's logins for an image, and the names of the Secrets that are missing or invalid.
 pub(crate) fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Login>, Vec<String>) {
-of_secrets(pod.namespace(), pull_secrets(pod), image, objects)
+    of_secrets(pod.namespace(), pull_secrets(pod), image, objects)
 }
 
-fn of_secrets<'a>(namespace: &str, names: impl IntoIterator<Item = &'a str>, image: &str, objects: &Objects) -> (Vec<Login>, Vec<String>) {
+fn of_secrets<'a>(
+    namespace: &str,
+    names: impl IntoIterator<Item = &'a str>,
+    image: &str,
+    objects: &Objects,
+) -> (Vec<Login>, Vec<String>) {
     let (mut logins, mut missing): (Vec<Login>, Vec<String>) = Default::default();
     for name in names {
         let mut keyring = Keyring::default();

@@ -39,7 +39,9 @@ pub(crate) async fn set(
     for found in docker.list_containers(Some(listing)).await? {
         let image = found.image_id.unwrap_or_default();
         let labels = found.labels.unwrap_or_default();
-        let is_own = own.iter().all(|(name, value)| labels.get(name) == Some(value));
+        let is_own = own
+            .iter()
+            .all(|(name, value)| labels.get(name) == Some(value));
         let is_useful = found.state.is_some_and(watch::is_alive) && images.contains(&image);
         if is_useful && (is_own || labels::pod(&labels).is_some()) {
             unprotected.remove(&image);
@@ -57,7 +59,8 @@ pub(crate) async fn set(
 
 async fn pin(docker: &Docker, image: String, labels: Labels) -> Result<(), DockerError> {
     let architecture = docker.version().await?.arch.unwrap_or_default();
-    let archive = sandbox_image::program_archive(&architecture, PROGRAM).map_err(DockerError::Io)?;
+    let archive =
+        sandbox_image::program_archive(&architecture, PROGRAM).map_err(DockerError::Io)?;
     let body = ContainerCreateBody {
         image: Some(image),
         entrypoint: Some(vec![format!("/{PROGRAM}")]),
@@ -77,13 +80,18 @@ async fn pin(docker: &Docker, image: String, labels: Labels) -> Result<(), Docke
         }),
         ..ContainerCreateBody::default()
     };
-    let id = docker.create_container(None::<CreateContainerOptions>, body).await?.id;
+    let id = docker
+        .create_container(None::<CreateContainerOptions>, body)
+        .await?
+        .id;
     let root = UploadToContainerOptions {
         path: "/".into(),
         ..UploadToContainerOptions::default()
     };
     let archive = bollard::body_full(Bytes::from(archive));
     docker.upload_to_container(&id, Some(root), archive).await?;
-    docker.start_container(&id, None::<StartContainerOptions>).await?;
+    docker
+        .start_container(&id, None::<StartContainerOptions>)
+        .await?;
     Ok(())
 }

@@ -44,14 +44,18 @@ impl Gate {
             .map_err(|error| Status::bad_request(error.to_string()))?;
         // Validate first, so that an invalid request does not use up a token.
         let key = check(&application)?;
-        let unresponsive = MemberRecord::all(&api.replica.view()).into_iter().map(|record| record.id).filter(|id| api.peers.is_member_unresponsive(*id)).collect();
+        let unresponsive = MemberRecord::all(&api.replica.view())
+            .into_iter()
+            .map(|record| record.id)
+            .filter(|id| api.peers.is_member_unresponsive(*id))
+            .collect();
         let admit = Admit {
             credential: application.credential,
             name: application.name,
             addresses: application.addresses,
             identity: credentials::identity(&key),
             is_worker: application.worker,
-unresponsive,
+            unresponsive,
         };
         let Admitted {
             record,

@@ -216,7 +216,7 @@ impl World {
             addresses: Vec::new(),
             identity: applicant.key.clone(),
             is_worker: applicant.is_worker,
-unresponsive: Vec::new(),
+            unresponsive: Vec::new(),
         };
         let before = self.view().clone();
         let was_listed = applicant.record_in(&before).is_some();

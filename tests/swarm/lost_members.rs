@@ -1,0 +1,140 @@
+//! With default settings, the pods of a lost member are replaced in seconds, and no others are.
+
+use coracle_swarm::{Side, TestCluster, Wants, Who};
+use serde_json::Value;
+
+use crate::{mins, ready_pods, secs};
+
+/// Starts machines, with one replica on each.
+fn machines(members: usize, workers: usize) -> TestCluster {
+    let mut c = TestCluster::members(members).build();
+    c.install_machines();
+    for _ in 0..workers {
+        c.join_machine(Wants::Worker);
+    }
+    c.run_for(secs(5));
+    c.apply(&format!(
+        "deployment/web replicas={} image=v1",
+        members + workers
+    ));
+    c.run_until_within(mins(1), |c| ready_pods(c) == members + workers);
+    c
+}
+
+/// The names of the pods that are not being deleted.
+fn staying(c: &TestCluster) -> Vec<Value> {
+    let pods = c.list("pods").into_iter();
+    pods.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null())
+        .map(|pod| pod["metadata"]["name"].clone())
+        .collect()
+}
+
+fn has_event(c: &TestCluster, reason: &str, name: &str) -> bool {
+    let mut events = c.list("events").into_iter();
+    events.any(|event| event["reason"] == reason && event["involvedObject"]["name"] == name)
+}
+
+/// Applies workloads while only `node-1` takes pods. There are three nodes.
+fn on_the_first_node(workloads: &str) -> TestCluster {
+    let mut c = TestCluster::members(1).nodes(3).build();
+    c.apply("node/node-2 spec.unschedulable=true\nnode/node-3 spec.unschedulable=true");
+    c.apply(workloads);
+    c.run_for(secs(10));
+    c.apply("node/node-2 spec.unschedulable=false\nnode/node-3 spec.unschedulable=false");
+    c
+}
+
+#[test]
+fn the_pods_of_a_leader_that_loses_power_run_elsewhere_within_13_seconds() {
+    let mut c = machines(3, 0);
+    let before = staying(&c);
+    let leader = c.who(Who::Leader);
+    c.power_off(leader);
+    c.run_until_within(secs(13), |c| staying(c) != before && ready_pods(c) == 3);
+}
+
+#[test]
+fn a_gap_of_three_seconds_makes_no_node_unready() {
+    let mut c = machines(3, 0);
+    for member in c.member_ids() {
+        c.cut(member, Side::But(member));
+        c.run_for(secs(3));
+        c.heal();
+        c.run_for(secs(15));
+        assert!(!has_event(&c, "NodeNotReady", &c.node_of(member)));
+    }
+}
+
+#[test]
+fn a_worker_stays_ready_when_the_member_that_it_follows_is_lost() {
+    let mut c = machines(3, 1);
+    let worker = c.worker_ids()[0];
+    c.pause(c.upstream_of(worker).unwrap(), secs(20));
+    c.run_for(secs(30));
+    assert!(!has_event(&c, "NodeNotReady", &c.node_of(worker)));
+}
+
+#[test]
+fn a_sole_voter_that_wakes_up_evicts_nobody() {
+    let mut c = machines(1, 2);
+    let before = staying(&c);
+    let voter = c.who(Who::Leader);
+    c.pause(voter, mins(10));
+    c.run_for(mins(11));
+    assert_eq!(staying(&c), before);
+}
+
+#[test]
+fn the_only_node_that_a_leader_still_hears_gets_no_pods_even_if_the_others_return_one_by_one() {
+    let mut c = on_the_first_node("deployment/web replicas=1 image=v1");
+    let before = staying(&c);
+    c.cut_node("node-1");
+    c.cut_node("node-2");
+    c.run_for(mins(2));
+    c.heal_node("node-2");
+    c.run_for(secs(8));
+    c.heal_node("node-1");
+    c.run_for(mins(1));
+    assert_eq!(staying(&c), before);
+}
+
+#[test]
+fn pods_that_can_run_nowhere_else_outlast_an_outage_of_their_node() {
+    let mut c = on_the_first_node(
+        r#"pod/bare image=v1
+           statefulset/db replicas=1
+           deployment/pinned replicas=1 image=v1 spec.template.spec.nodeSelector={"kubernetes.io/hostname":"node-1"}"#,
+    );
+    let before = staying(&c);
+    c.cut_node("node-1");
+    c.run_for(mins(10));
+    for pod in &before {
+        assert!(has_event(&c, "FailoverBlocked", pod.as_str().unwrap()));
+    }
+    c.heal_node("node-1");
+    c.run_until_within(mins(1), |c| ready_pods(c) == 3);
+    assert_eq!(staying(&c), before);
+}
+
+#[test]
+fn a_pod_is_evicted_once_another_node_can_take_it() {
+    let mut c = on_the_first_node("deployment/web replicas=1 image=v1");
+    let before = staying(&c);
+    c.apply("node/node-2 spec.unschedulable=true\nnode/node-3 spec.unschedulable=true");
+    c.kill_node("node-1");
+    c.run_for(mins(1));
+    assert_eq!(staying(&c), before);
+    c.apply("node/node-2 spec.unschedulable=false");
+    c.run_until_within(secs(25), |c| ready_pods(c) == 1);
+}
+
+#[test]
+fn a_workloads_own_toleration_is_not_shortened() {
+    let mut c = on_the_first_node(
+        r#"deployment/web replicas=1 image=v1 spec.template.spec.tolerations=[{"operator":"Exists","effect":"NoExecute","tolerationSeconds":300}]"#,
+    );
+    c.kill_node("node-1");
+    c.run_for(mins(5));
+    assert_eq!(ready_pods(&c), 0);
+    c.run_until_within(secs(15), |c| ready_pods(c) == 1);
+}
