@@ -2,6 +2,7 @@
 
 #![expect(clippy::needless_raw_string_hashes, reason = "expect-test writes them")]
 
+mod address;
 mod budgets;
 mod conformance;
 mod containers;

@@ -8,7 +8,7 @@ use coracle_swarm::Mutation;
 use coracle_swarm::seeds::Plan;
 
 /// Every mutation, with the first seed that exposes it.
-const CAUGHT: [(Mutation, u64); 33] = [
+const CAUGHT: [(Mutation, u64); 34] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::AckBeforeFsync, 10),
     (Mutation::AnswerBeforeCommit, 1),
@@ -39,6 +39,7 @@ const CAUGHT: [(Mutation, u64); 33] = [
     (Mutation::RevocationUnchecked, 1),
     (Mutation::BlindRevocation, 1),
     (Mutation::BlindSettings, 1),
+    (Mutation::AddressOutlivesProcess, 2),
     (Mutation::BlindJoin, 3),
     // Seed 4 finds it too, but also fails without it: a removed member never exits if all the
     // members that it knows are gone.

@@ -778,6 +778,8 @@ pub(crate) enum MembersCommand {
     /// Make a member a voter. Two voters are worse than one, because losing either stops the
     /// cluster
     Promote(OneMember),
+    /// Serve this machine's node ports and Ingress in the unknown network that it is in
+    TrustNetwork(ClusterSelector),
     /// Stop a member
     Stop(OneMember),
     /// Restart a stopped member of `coracle up --members`

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use crate::args::{Args, Background, Command};
 use crate::{background, connection};
 
+mod address;
 mod apply;
 mod call;
 mod claims;

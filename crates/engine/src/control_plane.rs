@@ -23,6 +23,7 @@ use crate::leader::Leader;
 use crate::leader::key_value_gc::Removal;
 use crate::membership::autopilot::{self, Autopilot, AutopilotOptions};
 use crate::membership::members::{MEMBERS, MemberRecord, Wants};
+use crate::membership::shared_address::{self, AddressLease, SharedAddress};
 use crate::quorum::QuorumMonitor;
 use crate::reserve::Reserve;
 use crate::statistics::{Counts, Statistics};
@@ -36,6 +37,8 @@ const BOOT: u64 = 0xb007;
 /// The ID of the startup read, which confirms that the view has every write acknowledged before
 /// this member started.
 const OWN_READ: raft::ReadId = raft::ReadId(u64::MAX);
+/// The ID of the read that renews the lease of the shared address.
+const ADDRESS_READ: raft::ReadId = raft::ReadId(u64::MAX - 1);
 /// How long a learner waits without hearing from a peer before it asks whether it is still in the
 /// group. It repeats the question at this interval.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -113,6 +116,7 @@ pub struct ControlPlane {
     accepted: Accepted,
     autopilot: Autopilot,
     quorum: QuorumMonitor,
+    address: SharedAddress,
     /// When the autopilot runs next.
     next_autopilot_check: Instant,
     /// The revision of the member list that the Raft group matched at the last check, if the group
@@ -182,7 +186,8 @@ impl ControlPlane {
         let view = store.view();
         let last_time = view.time();
         let raft = raft::Member::new(now, options.raft.clone(), log, rng.fork());
-        let forwards = Forwards::new(Rng::seeded(options.seed ^ BOOT).next_u64());
+        let boot = Rng::seeded(options.seed ^ BOOT).next_u64();
+        let forwards = Forwards::new(boot);
         Self {
             raft,
             view,
@@ -200,6 +205,7 @@ impl ControlPlane {
             accepted: Accepted::default(),
             autopilot: Autopilot::default(),
             quorum: QuorumMonitor::default(),
+            address: SharedAddress::new(now.mono, options.raft.id, boot as u32),
             next_autopilot_check: Instant::ZERO,
             fulfilled: None,
             stepped: now.mono,
@@ -274,6 +280,11 @@ impl ControlPlane {
         self.quorum.loss()
     }
 
+    /// This member's lease of the shared address. The driver keeps its interface in step with it.
+    pub fn address_lease(&self) -> Option<AddressLease> {
+        self.address.lease()
+    }
+
     /// The leader, as far as this member knows.
     pub fn leader(&self) -> Option<raft::MemberId> {
         self.raft.leader()
@@ -334,6 +345,7 @@ impl ControlPlane {
             autopilot,
             self.removal.next_wakeup(),
             self.trim.due,
+            self.address.next_wakeup(),
             hangs,
             checks,
         ]
@@ -377,6 +389,7 @@ impl ControlPlane {
         }
         self.check_rows(now, &mut out);
         self.trim_window(now, &mut out);
+        self.share_address(now, &mut out);
         self.propose(now, &mut out);
         self.lead(now, is_tick, &mut out);
         self.run_autopilot(now, &mut out);
@@ -436,7 +449,9 @@ impl ControlPlane {
                     self.give_up_waiting(&ProposalOutcome::NotLeader, out);
                 }
             }
+            Input::CanHoldAddress(can) => self.address.set_candidate(now.mono, can),
             Input::ClockJumped => {
+                self.address.clock_jumped();
                 if let Some(leader) = &mut self.leader {
                     leader.clock_jumped(&self.view, now);
                 }
@@ -608,6 +623,10 @@ impl ControlPlane {
             raft::Output::Leader(leader) => out.push(Output::Leader(leader)),
             raft::Output::Readable(OWN_READ) => self.current = true,
             raft::Output::Unreadable(OWN_READ) => self.is_read_pending = false,
+            raft::Output::Readable(ADDRESS_READ) => {
+                self.address.read_ended(now.mono, Some(&self.view));
+            }
+            raft::Output::Unreadable(ADDRESS_READ) => self.address.read_ended(now.mono, None),
             raft::Output::Readable(id) => {
                 // A client's read can overtake a retried startup read. It proves the same thing,
                 // and must not get the empty view.
@@ -758,6 +777,21 @@ impl ControlPlane {
                 .into_iter()
                 .map(|(id, request)| Output::Prepare { id, term, request }),
         );
+    }
+
+    fn share_address(&mut self, now: Now, out: &mut Vec<Output>) {
+        match self
+            .address
+            .step(now.mono, &self.view, || self.raft.status())
+        {
+            Some(shared_address::Action::Read) => {
+                self.step_raft(now, raft::Input::ReadIndex(ADDRESS_READ), out);
+            }
+            Some(shared_address::Action::Write(write)) => {
+                self.take(now, Input::Submit(OWN_PROPOSAL, write), out);
+            }
+            None => {}
+        }
     }
 
     /// Whether there is a member list for the Raft group to follow.

@@ -9,7 +9,7 @@
 
 mod replacement;
 mod revocations;
-mod stored;
+pub(crate) mod stored;
 mod trust;
 
 use std::fmt;

@@ -61,6 +61,9 @@ pub enum Input {
     TransferLead(MemberId),
     /// This member is about to stop. If it leads, it transfers the leadership where possible.
     HandOver,
+    /// Whether this member can hold the shared address. Before it sends `false`, the driver removes
+    /// the address from its interface. See [`crate::ControlPlane::address_lease`].
+    CanHoldAddress(bool),
     /// Everything up to this batch is durable.
     Persisted(PersistId),
     /// How much of the log's reserve is left, from 0 to 100 percent. Below 100 the disk is full:

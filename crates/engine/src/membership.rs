@@ -6,10 +6,12 @@ pub(crate) mod autopilot;
 pub mod dependents;
 pub mod handover;
 pub mod join_token;
+pub mod known_networks;
 pub(crate) mod members;
 mod peer_table;
 pub mod removed_node;
 pub mod role_change;
+pub mod shared_address;
 pub(crate) mod small_members;
 
 pub use peer_table::{HandshakeResponse, PeerTable, Rejection, Verdict};

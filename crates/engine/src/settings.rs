@@ -37,6 +37,11 @@ impl ChangeSettings {
         }
         Ok(Self { changes })
     }
+
+    /// The shared address that this change sets, if it sets a valid one.
+    pub fn shared_address(&self) -> Option<std::net::Ipv4Addr> {
+        self.changes.get("address")?.as_str()?.parse().ok()
+    }
 }
 
 impl<M> Update<M> for ChangeSettings {

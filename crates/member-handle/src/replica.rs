@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use coracle_api::Status;
 use coracle_base::{Instant, Now, wire};
+use coracle_engine::membership::shared_address::AddressLease;
 use coracle_engine::update::{Update, UpdateHandler, UpdateInput, UpdateStep};
 use coracle_engine::worker::{Call, Position};
 use coracle_engine::{
@@ -53,6 +54,7 @@ pub struct Replica {
     readiness: AtomicU8,
     quorum_loss: watch::Sender<Option<QuorumLoss>>,
     last: watch::Sender<Last>,
+    address_lease: watch::Sender<Option<AddressLease>>,
 }
 
 /// A member's latest state, whether or not it has heard from a leader since it started.
@@ -78,6 +80,10 @@ impl Publisher {
         let leads = plane.is_leading();
         self.leads
             .send_if_modified(|current| std::mem::replace(current, leads) != leads);
+        let lease = plane.address_lease();
+        replica
+            .address_lease
+            .send_if_modified(|current| std::mem::replace(current, lease) != lease);
         let loss = plane.quorum_loss();
         replica
             .quorum_loss
@@ -190,6 +196,7 @@ impl Replica {
             is_worker: false,
             readiness: AtomicU8::new(Readiness::Starting as u8),
             quorum_loss: watch::Sender::new(None),
+            address_lease: watch::Sender::new(None),
             last: watch::Sender::new(Last {
                 view: empty,
                 leader: None,
@@ -239,6 +246,11 @@ impl Replica {
         } else {
             Ok(())
         }
+    }
+
+    /// Follows this member's lease of the shared address.
+    pub fn address_leases(&self) -> watch::Receiver<Option<AddressLease>> {
+        self.address_lease.subscribe()
     }
 
     /// Returns the known leader and the voters.

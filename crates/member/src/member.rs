@@ -175,6 +175,14 @@ impl Process {
         self.member_file.as_ref()?.worker.as_ref()
     }
 
+    /// What identifies the cluster in multicast DNS.
+    pub(crate) fn short_name(&self) -> String {
+        match self.worker() {
+            Some(worker) => worker.short_name.clone(),
+            None => self.keyring.identity().short_name(),
+        }
+    }
+
     /// Sets up the peer network, if this process can have peers on other machines.
     pub(crate) fn connect(&self, address: Option<SocketAddr>) -> Result<(), Error> {
         let (Some(member_file), Some(directory), Some(address)) =
@@ -349,6 +357,7 @@ impl Process {
                 balancer: Balancer::default(),
                 addresses: Addresses::default(),
                 buffers: coracle_network::ServiceBuffers::new(self.nodes.budgets.spare_memory()),
+                exposure: Arc::default(),
                 traffic: Arc::clone(&self.traffic),
                 tracer: self.tracer.clone(),
                 lookup_threads: coracle_network::dialer::lookup_threads(&self.nodes.budgets),
@@ -683,6 +692,7 @@ impl Member {
             server.api.options.ranges.service_network,
             &coracle_peers::presence::extra_names(
                 &process.name_of(self.id),
+                &coracle_peers::lan::host_name(&process.short_name()),
                 &process.settings.tls_sans,
             ),
         )?;
@@ -709,9 +719,7 @@ impl Member {
                 .join
                 .as_ref()
                 .map(|join| join.host_and_port().to_owned());
-            let cluster = process
-                .worker()
-                .map_or_else(|| identity.short_name(), |it| it.short_name.clone());
+            let cluster = process.short_name();
             let searching = search::search(Arc::clone(network), cluster, address, named);
             self.spawn("member discovery", searching);
         }

@@ -41,6 +41,7 @@ mod privileged;
 mod queue;
 mod redirected;
 mod ruleset;
+pub mod shared_address;
 mod source;
 mod tools;
 mod tracking;

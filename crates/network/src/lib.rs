@@ -27,6 +27,7 @@ pub mod copy;
 pub mod dialer;
 pub mod dns;
 
+pub mod exposure;
 pub mod extension;
 pub mod faults;
 mod framing;

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Range;
 use crate::ServiceBuffers;
 use crate::dialer::{Addresses, Balancer, PodPort};
+use crate::exposure::Exposure;
 use crate::faults::NetworkFaults;
 use crate::scale_to_zero::Scaler;
 use crate::traffic::Traffic;
@@ -53,6 +54,8 @@ pub struct DataPlane {
     pub balancer: Balancer,
     /// Services and nodes by their addresses.
     pub addresses: Addresses,
+    /// Which clients the published ports serve.
+    pub exposure: Arc<Exposure>,
     /// The counters of connections to Services.
     pub traffic: Arc<Traffic>,
     /// Starts the spans of the Ingress. `None` if tracing is off.

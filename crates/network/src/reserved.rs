@@ -49,7 +49,12 @@ impl ReservedPorts {
         protocol: Protocol,
     ) -> bool {
         let is_member = |address: IpAddr| self.members.iter().any(|member| member.ip() == address);
+        let is_shared = || {
+            view.settings()
+                .shared_address()
+                .is_some_and(|shared| to.ip() == shared)
+        };
         self.has(to.port(), protocol)
-            && (is_member(to.ip()) || plane.addresses.is_node(view, to.ip()))
+            && (is_member(to.ip()) || is_shared() || plane.addresses.is_node(view, to.ip()))
     }
 }

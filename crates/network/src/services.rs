@@ -147,6 +147,7 @@ impl Ports {
         let plane = Arc::clone(&self.plane);
         let mut views = plane.views.clone();
         let mut leads = plane.leads.clone();
+        let mut holding = plane.exposure.holding.subscribe();
         loop {
             let view = views.borrow_and_update().clone();
             let seen = view.last_change(&SERVICES);
@@ -166,6 +167,8 @@ impl Ports {
             tokio::select! {
                 changed = views.wake_when(move |view| view.last_change(&SERVICES) != seen) => if changed.is_err() { return },
                 () = sleep_until(retry), if may_change => {}
+                // The machine has gained or lost the shared address.
+                Ok(()) = holding.changed() => {}
                 changed = leads.changed() => if changed.is_err() { return },
                 () = plane.shutdown.cancelled() => return,
             }

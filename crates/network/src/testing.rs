@@ -157,6 +157,7 @@ pub(crate) fn plane(
         addresses: crate::dialer::Addresses::default(),
         buffers: crate::ServiceBuffers::default(),
         lookup_threads: crate::dialer::lookup_threads(&Budgets::default()),
+        exposure: Arc::default(),
         traffic: Arc::default(),
         tracer: None,
         scaler: crate::scale_to_zero::Scaler::default(),

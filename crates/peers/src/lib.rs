@@ -10,6 +10,7 @@
 //! | `bulk`, `snapshot`, `tunnel`, `transfer`, `remote` | snapshots, connections to pods, images and volumes |
 //! | `volume_links` | the connections that replicated volumes share |
 //! | `presence`, `search`, `paths` | addresses, discovery on the LAN, and relays |
+//! | `lan` | the shared address, the `.local` name, and the networks in which ports are open |
 //! | `join`, `removal` | how a machine enters and leaves a cluster |
 //! | `worker` | a worker's mirror of the objects that it needs |
 
@@ -18,6 +19,7 @@ pub mod credentials;
 pub mod frame;
 mod idle;
 pub mod join;
+pub mod lan;
 mod network;
 mod outbox;
 mod paths;
@@ -72,6 +74,8 @@ pub struct Peers {
     relinked: watch::Sender<()>,
     volume_links: volume_links::Registry,
     network: OnceLock<Arc<Network>>,
+    /// Set once a member that other machines can reach has started its data plane.
+    pub lan: OnceLock<Arc<lan::Lan>>,
 }
 
 /// A member's status and version.
@@ -83,6 +87,9 @@ pub struct MemberReport {
     pub version: String,
     /// The wall clock of a member on another machine.
     pub wall: Option<coracle_base::Timestamp>,
+    /// The local networks of a member on another machine.
+    #[serde(default)]
+    pub lan: Option<lan::LanReport>,
 }
 
 impl Peers {
@@ -195,6 +202,7 @@ impl Peers {
             status: Some(status),
             version: env!("CARGO_PKG_VERSION").into(),
             wall: None,
+            lan: None,
         })
     }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use coracle_api::Status;
 use coracle_base::OrderBy as _;
+use coracle_network::exposure::SHARED_LABEL_SUFFIX;
 
 /// The maximum number of addresses that a member publishes.
 const ADDRESSES_MAX: usize = 8;
@@ -53,12 +54,12 @@ fn names(addresses: &[IpAddr], listening: SocketAddr, service: IpAddr) -> Vec<Ip
 }
 
 /// Returns the additional names for the API server's certificate: the member's name, its machine's
-/// host name, and the names that the administrator configured.
-pub fn extra_names(member: &str, given: &[String]) -> Vec<rcgen::SanType> {
+/// host name, the name of its cluster, and the names that the administrator configured.
+pub fn extra_names(member: &str, cluster: &str, given: &[String]) -> Vec<rcgen::SanType> {
     let host = coracle_os::machine::names().host;
     // Routers and Tailscale resolve a host name without its domain.
     let short = host.split('.').next().unwrap_or_default();
-    let names = [member, host.as_str(), short]
+    let names = [member, host.as_str(), short, cluster]
         .into_iter()
         .chain(given.iter().map(String::as_str));
     // Startup has already rejected malformed configured names. The host name can be any string, so
@@ -73,8 +74,22 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     if !listening.is_unspecified() {
         return vec![listening];
     }
+    reachable_addresses(&interfaces(), listening)
+}
+
+/// Returns the machine's addresses, without the shared address and those for containers.
+pub(crate) fn interfaces() -> Vec<if_addrs::Interface> {
     let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     interfaces.retain(|interface| !is_for_containers(&interface.name));
+    interfaces.retain(|interface| !interface.name.ends_with(SHARED_LABEL_SUFFIX));
+    interfaces
+}
+
+/// Returns the addresses at which others can reach a socket that listens on all interfaces.
+pub(crate) fn reachable_addresses(
+    interfaces: &[if_addrs::Interface],
+    listening: IpAddr,
+) -> Vec<IpAddr> {
     let first = outgoing();
     // A bridge that leads outside holds the default source address. Any other bridge only connects
     // this machine's containers or virtual machines.

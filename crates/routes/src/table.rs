@@ -115,6 +115,11 @@ routes! {
     }
     /// Lists the node ports that this member has opened.
     ListPorts: GET "/ports" ((), NoBody) -> Json<OpenPorts> {}
+    /// Returns the name and the address at which clients reach the cluster.
+    GetAddress: GET "/address" ((), NoBody) -> Json<ClusterAddress> {
+        permission: Permission::PerObject,
+        consistency: Consistency::Local,
+    }
 
     // The key-value store and component calls
 
@@ -294,6 +299,11 @@ routes! {
     }
     /// Gives this member the address of a peer that it cannot find.
     MeetMember: POST "/members/meet" (AddressParameters, NoBody) -> Json<FoundMember> {
+        consistency: Consistency::Local,
+        is_served_by_workers: true,
+    }
+    /// Opens this member's ports in the unknown networks that its machine is in.
+    TrustNetwork: POST "/members/trust-network" ((), NoBody) -> Json<TrustedNetworks> {
         consistency: Consistency::Local,
         is_served_by_workers: true,
     }

@@ -7,7 +7,7 @@ import { WORKLOADS } from './kinds.js';
 export const FIELD_MANAGER = { fieldManager: 'coracle-dashboard' };
 
 export const actions = (subject) => [
-  subject.kind.id === 'services' && openLinks(subject.object),
+  subject.kind.id === 'services' && openLinks(subject.object, subject.cluster.value?.address ?? location.hostname),
   subject.kind.scales && h('button', { 'aria-keyshortcuts': 's', onclick: () => scale(subject) }, 'Scale'),
   WORKLOADS.includes(subject.kind.id) && h('button', { 'aria-keyshortcuts': 'r', onclick: () => restart(subject) }, 'Restart'),
   subject.kind.id === 'pods' && h('button', { onclick: () => remove(subject) }, 'Delete'),
@@ -20,15 +20,15 @@ export function checkNotPaused({ spec }) {
 }
 
 /**
- * A link for each TCP port that a Service has on this machine. The port is another origin, so its pages cannot read the session.
+ * A link for each TCP port that a Service has on `host`. The port is another origin, so its pages cannot read the session.
  * The API's proxy would reach the other Services, but from the dashboard's origin, so those get a command instead.
  */
-function openLinks({ metadata: { name, namespace }, spec }) {
+function openLinks({ metadata: { name, namespace }, spec }, host) {
   const ports = (spec.ports ?? []).filter(({ protocol }) => protocol === 'TCP');
   const opened = ({ port, nodePort }) => nodePort ?? (spec.type === 'LoadBalancer' && !spec.loadBalancerClass ? port : null);
   const link = (port) => {
     const scheme = [port.name, port.appProtocol].includes('https') || port.port === 443 ? 'https' : 'http';
-    const href = `${scheme}://${location.hostname}:${Number(opened(port))}/`;
+    const href = `${scheme}://${host}:${Number(opened(port))}/`;
     return h('a.button', { href, target: '_blank', rel: 'noopener noreferrer' }, ports.length > 1 ? `Open port ${port.port}` : 'Open');
   };
   if (ports.some(opened) || !ports.length || !spec.selector) return ports.filter(opened).map(link);

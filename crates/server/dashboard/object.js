@@ -46,6 +46,7 @@ export function objectPage(scope, kind, place, tabName) {
     if (!subject.object) update(body, pending(collection) ?? quiet(`There is no such ${kind.name}.`));
     else if (!isDrawn) body.replaceChildren(current.draw(scope, subject));
   });
+  if (kind.id === 'services') subject.cluster = scope.poll('/coracle/v1/address', {});
   const head = () => {
     const [row] = collection.rows;
     const state = row ? health(collection, row) : subject.object && { tone: 'off', text: 'Deleted' };

@@ -19,6 +19,7 @@ export function overviewPage(scope, namespace) {
   const [pods, nodes, services] = ['pods', 'nodes', 'services'].map((id) => scope.watch(id, namespace));
   const status = scope.poll('/coracle/v1/status', namespace ? { namespace } : {});
   const volumes = scope.poll('/coracle/v1/volumes', {});
+  const cluster = scope.poll('/coracle/v1/address', {});
   const calls = callMap(scope, namespace, services, pods);
   return scope.show(h('div'), () => {
     const members = status.value?.members;
@@ -27,9 +28,11 @@ export function overviewPage(scope, namespace) {
     const risks = status.value?.claimRisks ?? [];
     const atRisk = status.value?.workloadRisks ?? [];
     const failing = status.value?.failing ?? [];
+    const hosts = [cluster.value?.address, cluster.value?.name].filter(Boolean);
     const totals = [
       pods.isLoaded && `${count(withTone(pods, 'good').length, 'pod')} ready${namespace && ` in ${namespace}`}.`,
       members?.summary,
+      hosts.length > 0 && `Its address is ${hosts.join(' or ')}.`,
     ];
     return [
       h('div.hero', {}, h('h1', {}, headline(pods, nodes, members, failing)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),

@@ -153,6 +153,8 @@ impl ApiServer {
         self.prepare_stop_once(Box::pin(async {
             // This comes first, so that one leader sees the handover through.
             self.replica.hand_over().await;
+            // The clients of the shared address must finish before pods with claims stop.
+            self.hand_over_address().await;
             // Saving does not wait for the moves, because a service manager may lose patience.
             let ((), unsaved) = join(self.move_pods(), self.release_claims()).await;
             if let Some(host) = self.volume_host() {

@@ -11,7 +11,7 @@
 //! | `audit`, `fault` | the audit log, and faults injected into requests |
 //! | `admit`, `peer_routes`, `workers` | the routes for joining machines, for other members and for workers |
 //! | `databases` | the SQLite databases of pods, and the routes of `coracle sql` |
-//! | `member_health` | the facts behind `coracle status` |
+//! | `member_health`, `lan` | the facts behind `coracle status`, and the routes about the local network |
 //! | `history` | a day of measurements for the dashboard's plots |
 
 pub mod admit;
@@ -26,6 +26,7 @@ pub mod extensions;
 pub mod fault;
 pub mod history;
 pub mod http;
+mod lan;
 pub mod limits;
 pub mod member_health;
 mod peer_routes;

@@ -157,7 +157,13 @@ impl HttpServer {
     pub(crate) async fn probe_members(&self) -> Members {
         let Members { own, items, .. } = self.member_health();
         let probes = items.into_iter().map(|member| async move {
-            match self.api.peers.report(MemberId(member.id)).await {
+            let report = self.api.peers.report(MemberId(member.id)).await;
+            let lan = if member.id == own {
+                self.api.lan_report()
+            } else {
+                report.as_ref().and_then(|report| report.lan)
+            };
+            let member = match report {
                 Some(MemberReport { version, wall, .. }) => {
                     let offset =
                         wall.map_or(0, |wall| wall.as_secs() - self.replica.now().wall.as_secs());
@@ -174,12 +180,15 @@ impl HttpServer {
                     was_shut_down: self.has_reported_shutdown(&member.name),
                     ..member
                 },
-            }
+            };
+            (member, lan)
         });
-        self.with_state_warnings(Members::new(
-            own,
-            futures_util::future::join_all(probes).await,
-        ))
+        let probed = futures_util::future::join_all(probes).await;
+        let (items, reports): (Vec<_>, Vec<_>) = probed.into_iter().unzip();
+        let warnings = self.api.lan_warnings(&items, &reports);
+        let mut members = Members::new(own, items);
+        members.warnings.extend(warnings);
+        self.with_state_warnings(members)
     }
 
     /// Returns facts about this member's disk and certificates.

@@ -91,6 +91,7 @@ async fn answer(
                 status,
                 version: env!("CARGO_PKG_VERSION").into(),
                 wall,
+                lan: server.api.lan_report(),
             }))
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),

@@ -11,6 +11,7 @@ pub(crate) mod image_versions;
 pub(crate) mod journals;
 pub(crate) mod lost_machines;
 pub(crate) mod minority;
+pub(crate) mod one_address;
 mod one_instance;
 mod owners_exist;
 mod replica_limits;

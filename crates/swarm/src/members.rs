@@ -136,6 +136,27 @@ impl TestCluster {
             .map(|m| self.world.members[m].id)
     }
 
+    /// Sets a shared address, and runs until one of the members holds it.
+    pub fn share_address(&mut self) {
+        let leader = self.who(Who::Leader);
+        let process = self.world.process(self.world.index_of(leader));
+        self.world.change_setting(process, "address", "192.0.2.50");
+        for member in self.running_members() {
+            self.set_address_candidate(member, true);
+        }
+        self.run_until(|c| c.address_holder().is_some());
+    }
+
+    /// Tells a running member whether it can hold the shared address. After a start, it cannot.
+    pub fn set_address_candidate(&mut self, member: MemberId, can_hold: bool) {
+        self.world.set_address_candidate(member, can_hold);
+    }
+
+    /// The machine that has the shared address on its interface.
+    pub fn address_holder(&self) -> Option<MemberId> {
+        self.world.address_holders().pop()
+    }
+
     /// Returns the Raft status of each running member, ordered by ID.
     pub fn statuses(&self) -> Vec<Status> {
         self.world

@@ -72,6 +72,8 @@ pub enum Mutation {
     BlindRevocation,
     /// A change of the settings overwrites a concurrent one.
     BlindSettings,
+    /// The shared address stays on the interface of a killed or paused member.
+    AddressOutlivesProcess,
     /// A join commits even if its token was revoked after the member checked it.
     BlindJoin,
     /// A join lists the machine without counting the use of its token.
@@ -82,7 +84,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::SkippedFsync,
         Self::AckBeforeFsync,
         Self::AnswerBeforeCommit,
@@ -113,6 +115,7 @@ impl Mutation {
         Self::RevocationUnchecked,
         Self::BlindRevocation,
         Self::BlindSettings,
+        Self::AddressOutlivesProcess,
         Self::BlindJoin,
         Self::TokenNotSpent,
         Self::KeysForLeavingMember,

@@ -6,6 +6,7 @@
 //! Invariants are checked after every event and a violation panics, so a run that returns has
 //! passed. Clocks and threads are left to the caller.
 
+mod address;
 mod admin;
 mod drill;
 mod fault;
@@ -121,11 +122,13 @@ impl Plan {
         let drill = self.drill.as_ref().map(|drill| drill.run(self));
         let mut run = Run::begin(self);
         run.begin_administration();
+        run.begin_address();
         run.begin_storage();
         run.begin_workloads();
         run.under_faults();
         run.heal_a_quorum();
         run.heal_all();
+        run.check_address_is_held();
         run.end_storage();
         run.check_keys_spread();
         run.end_workloads();
@@ -254,6 +257,7 @@ impl<'a> Run<'a> {
                 operation = next + self.jittered(self.plan.operation_every);
             } else if next == fault {
                 self.inject();
+                self.change_address_candidates();
                 fault = next + self.jittered(self.plan.fault_every);
             } else if let Some(storage) = self.plan.storage.filter(|_| next == command) {
                 self.use_storage();

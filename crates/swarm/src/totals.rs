@@ -148,12 +148,14 @@ pub enum Class {
     RoleChanges,
     /// Acknowledged changes of a setting.
     SettingsChanges,
+    /// Times that a member put the shared address on its interface.
+    AddressLeases,
     /// Transactions of updates that a concurrent write overtook.
     UpdateConflicts,
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 72] = [
+const NAMES: [(Class, &str); 73] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -225,6 +227,7 @@ const NAMES: [(Class, &str); 72] = [
     (Class::UsedUpTokens, "joins with a used-up token"),
     (Class::RoleChanges, "roles changed"),
     (Class::SettingsChanges, "settings changed"),
+    (Class::AddressLeases, "leases of the address"),
     (Class::UpdateConflicts, "conflicts of updates"),
 ];
 

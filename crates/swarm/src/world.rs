@@ -5,6 +5,7 @@
 //! instant's timers. This module decides nothing about Kubernetes. It passes inputs to the state
 //! machines and simulates their outputs.
 
+mod address;
 mod admin;
 mod controller;
 mod keyring;

@@ -502,6 +502,8 @@ impl<'a> Stack<'a> {
     }
 
     async fn print_addresses(&self, plan: &Plan) -> Result<()> {
+        let shared = super::address::of(self.connection).await.address;
+        let shared = shared.map_or_else(String::new, |address| format!("{address} and "));
         let scope = self.connection.namespace_flag(&self.namespace);
         for service in plan
             .objects()
@@ -529,7 +531,7 @@ impl<'a> Stack<'a> {
                     ));
                 } else {
                     print_line(&format!(
-                        "Service {name}: {protocol} port {number} of every node{clients}"
+                        "Service {name}: {protocol} port {number} of {shared}every node{clients}"
                     ));
                     if clients.is_empty() {
                         super::machine_hints::print_firewall_rule(

@@ -35,6 +35,9 @@ pub(crate) async fn run(list: List) -> Result<()> {
     };
     let services = connection.get(&collection("Service", namespace)?).await?;
     let verdicts = verdicts(&connection, namespace).await;
+    let cluster = super::address::of(&connection).await;
+    let host = cluster.address.as_ref().or(cluster.name.as_ref());
+    let host = host.map_or(connection.host(), String::as_str);
     let mut causes = Vec::new();
     let mut rows = vec![["NAMESPACE", "NAME", "STATUS", "ADDRESS", "IMAGE"].map(str::to_owned)];
     for (kind, template) in KINDS {
@@ -50,7 +53,7 @@ pub(crate) async fn run(list: List) -> Result<()> {
                 .filter(|service| service["metadata"]["namespace"] == metadata["namespace"])
                 .filter(|service| selects(service, pod))
                 .flat_map(outside_ports)
-                .map(|port| format!("{}:{port}", connection.host()))
+                .map(|port| format!("{host}:{port}"))
                 .collect();
             let containers = items(&pod["spec"], "containers").iter();
             let images: Vec<String> = containers.map(|one| text(&one["image"])).collect();
@@ -133,7 +136,7 @@ fn is_part_of_workload(metadata: &Value) -> bool {
 }
 
 /// Returns a Service's node ports, or its own ports for a load balancer without any.
-fn outside_ports(service: &Value) -> impl Iterator<Item = u64> {
+pub(super) fn outside_ports(service: &Value) -> impl Iterator<Item = u64> {
     let is_load_balancer = service["spec"]["type"] == "LoadBalancer";
     let ports = items(&service["spec"], "ports").iter();
     ports.filter_map(move |port| {

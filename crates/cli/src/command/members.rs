@@ -38,6 +38,9 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             remove(id_of(&one).await?, &one.selector, yes).await
         }
         Some(MembersCommand::Promote(one)) => promote(id_of(&one).await?, &one.selector).await,
+        Some(MembersCommand::TrustNetwork(selector)) => {
+            super::address::trust_network(&selector).await
+        }
         Some(MembersCommand::Stop(one)) => {
             let id = id_of(&one).await?;
             let selector = one.selector;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow};
 use coracle::cli::shell_word;
 use coracle_base::Timestamp;
 use coracle_routes::table::{GetStatus, ListPorts, ListVolumes};
-use coracle_routes::types::{CopyState, OpenPorts, StatusParameters, VolumeList};
+use coracle_routes::types::{ClusterAddress, CopyState, OpenPorts, StatusParameters, VolumeList};
 use coracle_why::{
     BudgetUsage, HealthSummary, Machine, Members, NodePort, Overview, Role, UnhealthyObject,
     WorkloadRisk, relative,
@@ -64,6 +64,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
             .unwrap_or_default(),
         backups: record::summary(&connection, overview.members.as_ref(), &overview.now).await,
         open: connection.call(ListPorts, &(), &()).await.ok(),
+        cluster: super::address::of(&connection).await,
         overview,
     };
     let concerns = report.concerns();
@@ -82,6 +83,7 @@ struct Report {
     volumes: VolumeList,
     backups: record::Summary,
     open: Option<OpenPorts>,
+    cluster: ClusterAddress,
 }
 
 impl Report {
@@ -103,6 +105,10 @@ impl Report {
         let mut ports = overview.services.iter();
         let mut certificates = machine.iter().flat_map(|machine| &machine.certificates);
         let sections = [
+            (
+                "Address",
+                self.cluster.address.is_some() && self.cluster.holder.is_none(),
+            ),
             ("Members", members),
             ("Nodes", overview.nodes.iter().any(|it| it.needs_attention)),
             ("Pods", overview.pods.iter().any(|it| it.needs_attention)),
@@ -181,6 +187,7 @@ fn print(connection: &Connection, status: &Status, report: Report) {
             connection.server()
         )],
     );
+    section("Address", address_lines(&report.cluster, members.as_ref()));
     section(
         "Members",
         members
@@ -196,6 +203,11 @@ fn print(connection: &Connection, status: &Status, report: Report) {
     section("Volumes", volume_lines(&report.volumes, &claim_risks));
     section("Backups", report.backups.lines);
     let open = report.open.as_ref();
+    let host = report
+        .cluster
+        .address
+        .as_deref()
+        .unwrap_or(connection.host());
     services.sort_by_key(|port| !is_closed(port, open));
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {
         let name = format!("{}/{}", port.namespace, port.name);
@@ -213,10 +225,7 @@ fn print(connection: &Connection, status: &Status, report: Report) {
         } else {
             "udp"
         };
-        [
-            name,
-            format!("{scheme}://{}:{}", connection.host(), port.port),
-        ]
+        [name, format!("{scheme}://{host}:{}", port.port)]
     });
     let more = (services.len() > PORTS_SHOWN)
         .then(|| "`kubectl get services -A` shows the others.".to_owned());
@@ -256,6 +265,21 @@ fn print(connection: &Connection, status: &Status, report: Report) {
             scope(connection, first)
         ));
     }
+}
+
+fn address_lines(cluster: &ClusterAddress, members: Option<&Members>) -> Vec<String> {
+    let mut members = members.iter().flat_map(|members| &members.items);
+    let holder = members.find(|member| Some(member.id) == cluster.holder);
+    let shared = cluster.address.iter().map(|address| match holder {
+        Some(holder) => format!("{address}, held by {}", holder.name),
+        // The caller may not read the members.
+        None if cluster.holder.is_some() => address.clone(),
+        None => paint(
+            Tone::Bad,
+            &format!("{address}, held by no reachable member"),
+        ),
+    });
+    shared.chain(cluster.name.clone()).collect()
 }
 
 fn risk_lines(connection: &Connection, status: &Status, risks: &[WorkloadRisk]) -> Vec<String> {

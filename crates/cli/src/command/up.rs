@@ -910,7 +910,14 @@ pub(super) async fn print_addresses(
                 ));
                 continue;
             }
+            let cluster = super::address::of(connection).await;
+            let host = cluster.address.as_deref().unwrap_or(host);
             print_line(&format!("Service {name}: http://{host}:{node_port}"));
+            if let Some(name) = &cluster.name {
+                print_line(&format!(
+                    "  In the local network: http://{name}:{node_port}"
+                ));
+            }
             if let PortState::Open { ip: Some(ip) } = state
                 && !ip.is_loopback()
             {

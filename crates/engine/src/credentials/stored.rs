@@ -1,4 +1,4 @@
-//! The objects that hold keys, revocations and admin tokens in the replicated state.
+//! The objects that hold keys, revocations, admin tokens and the holder of the shared address.
 
 use coracle_api::{Attributes, ObjectKey, canonical_json};
 use coracle_raft::MemberId;
@@ -19,17 +19,17 @@ pub(super) fn admin_token(member: MemberId) -> String {
     format!("administrator-{}", member.0)
 }
 
-pub(super) fn key(name: &str) -> ObjectKey {
+pub(crate) fn key(name: &str) -> ObjectKey {
     ObjectKey::new(CLUSTERS, "", name)
 }
 
 /// Returns the precondition that an object has not changed since the view.
-pub(super) fn unchanged(view: &View, name: &str) -> Precondition {
+pub(crate) fn unchanged(view: &View, name: &str) -> Precondition {
     Precondition::unchanged(view, key(name))
 }
 
 /// The contents of an object, or `None` if it is absent.
-pub(super) fn read<T: DeserializeOwned>(
+pub(crate) fn read<T: DeserializeOwned>(
     view: &View,
     name: &str,
 ) -> Result<Option<T>, serde_json::Error> {
@@ -38,7 +38,7 @@ pub(super) fn read<T: DeserializeOwned>(
         .transpose()
 }
 
-pub(super) fn put(name: &str, spec: &impl Serialize) -> Write {
+pub(crate) fn put(name: &str, spec: &impl Serialize) -> Write {
     let body = json!({"metadata": {"name": name}, "spec": spec});
     Write::Put {
         key: key(name),

@@ -8,6 +8,7 @@ use coracle_credentials::tls;
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::ingress::{self, IngressOptions, IngressTls};
 use coracle_network::{ListenPolicy, dns, services};
+use coracle_peers::lan::{Lan, host_name};
 
 use crate::member::{Member, Process};
 
@@ -23,6 +24,7 @@ pub(super) async fn start(
 ) -> Result<Option<SocketAddr>, Error> {
     let settings = &process.settings;
     let plane = Arc::clone(&member.api.data_plane);
+    start_lan(process, member);
     // Members in one process would compete for the same ports, so only the leader opens them.
     let opens = if process.is_single() {
         ListenPolicy::Always
@@ -90,4 +92,23 @@ pub(super) async fn start(
     let own = server.address().map_err(failed)?;
     member.spawn("the cluster's DNS", server.serve(plane));
     Ok(Some(own))
+}
+
+fn start_lan(process: &Process, member: &mut Member) {
+    let listening = process.addresses.read().get(&member.id).copied();
+    if let Some(listening) = listening.filter(|address| !address.ip().is_loopback())
+        && let Some(network) = process.peers.network()
+        && let Some(directory) = &process.directory
+    {
+        let lan = Lan::new(
+            Arc::clone(network),
+            Arc::clone(&member.api.replica),
+            Arc::clone(&member.api.data_plane.exposure),
+            directory.clone(),
+            listening,
+            host_name(&process.short_name()),
+        );
+        let _ = process.peers.lan.set(Arc::clone(&lan));
+        member.spawn("the local network", lan.run());
+    }
 }

@@ -1,4 +1,4 @@
-//! The messages of netfilter's netlink subsystems. The constants come from Linux's `netlink.h` and
+//! Netlink messages, for netfilter and addresses. The constants come from Linux's `netlink.h` and
 //! `nfnetlink.h`.
 
 use std::io::{self, Read as _, Write as _};
@@ -24,10 +24,14 @@ pub(super) const MESSAGE_MAX: usize = 8192;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn open() -> io::Result<Socket> {
+    open_for(NETLINK_NETFILTER)
+}
+
+pub(super) fn open_for(protocol: i32) -> io::Result<Socket> {
     let socket = Socket::new(
         Domain::from(AF_NETLINK),
         Type::RAW,
-        Some(Protocol::from(NETLINK_NETFILTER)),
+        Some(Protocol::from(protocol)),
     )?;
     socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(socket)
@@ -43,16 +47,17 @@ pub(super) fn round_trip(mut socket: &Socket, request: &[u8]) -> io::Result<Vec<
 
 /// Builds an IPv4 request. `resource` is a queue number, or 0.
 pub(super) fn request(kind: u16, flags: u16, resource: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    let body = attributes.concat();
-    let mut message = ((HEAD + FAMILY_HEAD + body.len()) as u32)
-        .to_ne_bytes()
-        .to_vec();
+    let head = [[AF_INET, 0], resource.to_be_bytes()].concat();
+    message(kind, flags, &[head, attributes.concat()].concat())
+}
+
+/// Builds a request whose body begins with the header of its subsystem.
+pub(super) fn message(kind: u16, flags: u16, body: &[u8]) -> Vec<u8> {
+    let mut message = ((HEAD + body.len()) as u32).to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());
     message.extend((NLM_F_REQUEST | flags).to_ne_bytes());
     // No sequence number is needed, because each reply is read before the next request.
     message.extend([0; 8]);
-    message.extend([AF_INET, 0]);
-    message.extend(resource.to_be_bytes());
     message.extend(body);
     message
 }

@@ -54,7 +54,10 @@ pub(super) async fn serve(
         async move { connection(&shared, stream, from, own.port(), acceptor, &closed).await }
     };
     let owner = Owner::new("listener", "", "ingress");
-    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
+    let exposure = &shared.proxy.plane.exposure;
+    exposure
+        .accept(&listener, CONNECTIONS_MAX, owner, &closed, serve)
+        .await;
 }
 
 async fn connection(

@@ -208,7 +208,7 @@ pub(super) async fn serve(
     let flows = Flows::default();
     let begin = |ends: Ends, datagram| {
         let client = ends.0.ip();
-        if host_port::admits(&behind, client) {
+        if host_port::admits(&behind, client) && plane.exposure.admits(ends.0, ends.1) {
             let to = Resolved::Service(host_port::target(&plane, &behind, Protocol::Udp, client));
             flows.begin(
                 &plane,

@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::buffers::owner_of;
-use crate::{DataPlane, accept, dialer};
+use crate::{DataPlane, dialer};
 
 /// The maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 64;
@@ -48,7 +48,10 @@ pub(super) async fn serve(
         }
     };
     let owner = owner_of(&service);
-    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
+    plane
+        .exposure
+        .accept(&listener, CONNECTIONS_MAX, owner, &closed, serve)
+        .await;
 }
 
 /// Responds with 200 if the Service has a ready endpoint on this node, and 503 otherwise. The

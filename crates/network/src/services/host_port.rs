@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::PortTarget;
 use super::socket::Socket;
 use crate::DataPlane;
-use crate::accept::{self, Connection};
+use crate::accept::Connection;
 use crate::buffers::owner_of;
 use crate::dialer::{self, Protocol, ServicePort, Via};
 
@@ -63,7 +63,10 @@ pub(super) async fn accept(
         }
     };
     let owner = owner_of(&behind.service);
-    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
+    plane
+        .exposure
+        .accept(&listener, CONNECTIONS_MAX, owner, &closed, serve)
+        .await;
 }
 
 /// Connects a client to an endpoint until both directions have closed.

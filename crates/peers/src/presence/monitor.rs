@@ -7,6 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::Revision;
+use coracle_api::cluster::settings::SETTINGS;
 use coracle_credentials::tls::{CertificateAuthority, ServerCertificate};
 use coracle_disk::DataDirectory;
 use coracle_engine::MemberRecord;
@@ -33,6 +35,8 @@ pub struct Presence {
     /// The address of the API server's own Service.
     service: IpAddr,
     addresses: Vec<IpAddr>,
+    /// The shared address, which the certificate covers whether or not this member holds it.
+    shared: Option<Ipv4Addr>,
     pub certificate: Arc<ServerCertificate>,
     network: Option<Arc<Network>>,
     /// The file that lists the known members for the next start.
@@ -61,6 +65,7 @@ impl Presence {
             listening,
             service,
             addresses,
+            shared: None,
             certificate,
             network,
             member_file,
@@ -70,15 +75,21 @@ impl Presence {
     /// Keeps the certificate and the member list up to date with the machine's addresses until the
     /// member stops.
     pub async fn run(mut self, replica: Arc<Replica>, node_address: watch::Sender<Option<IpAddr>>) {
+        let views = replica.views.clone();
+        let mut seen = Revision(0);
         loop {
             tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
+                Ok(()) = views.wake_when(move |view| view.last_change(&SETTINGS) != seen) => {}
                 () = replica.shutdown.cancelled() => return,
             }
             let addresses = addresses(self.listening.ip());
             let moved = addresses != self.addresses;
-            if moved || self.certificate.is_due(replica.now().wall) {
+            seen = replica.view().last_change(&SETTINGS);
+            let shared = replica.view().settings().shared_address();
+            if moved || shared != self.shared || self.certificate.is_due(replica.now().wall) {
                 self.addresses = addresses;
+                self.shared = shared;
                 self.renew();
                 if moved {
                     node_address.send_replace(self.addresses.first().copied());
@@ -92,7 +103,8 @@ impl Presence {
     }
 
     fn renew(&self) {
-        let names = names(&self.addresses, self.listening, self.service);
+        let mut names = names(&self.addresses, self.listening, self.service);
+        names.extend(self.shared.map(IpAddr::V4));
         match self.certificate.renew(&names) {
             Ok(()) => {
                 tracing::info!(addresses = ?self.addresses, "renewed the certificate");

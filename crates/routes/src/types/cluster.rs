@@ -64,6 +64,24 @@ pub struct OpenPorts {
     pub address: Option<String>,
 }
 
+/// How clients reach a cluster, whichever of its machines are running.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ClusterAddress {
+    /// The name under `.local`, if the cluster has several machines in a local network.
+    pub name: Option<String>,
+    /// The shared address, if one is set.
+    pub address: Option<String>,
+    /// The id of the member that holds the shared address, if the responding member knows of one.
+    pub holder: Option<u64>,
+}
+
+/// The networks in which a member has just opened its ports.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct TrustedNetworks {
+    /// Their CIDR ranges.
+    pub ranges: Vec<String>,
+}
+
 /// The settings to change. The others keep their values; the response describes each setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]

@@ -297,6 +297,8 @@ impl<'a> Incoming<'a> {
                 let verdicts = explain::verdicts(server, &self.request, scope);
                 reply(ListVerdicts, &Box::pin(verdicts).await)
             }
+            RouteId::GetAddress => reply(GetAddress, &server.api.cluster_address()),
+            RouteId::TrustNetwork => reply(TrustNetwork, &server.api.trust_networks()?),
             RouteId::ListPorts => {
                 let tcp = server.open_ports.tcp().into_iter().collect();
                 let address = server.node_port_address.map(|ip| ip.to_string());
@@ -542,6 +544,9 @@ impl<'a> Incoming<'a> {
             RouteId::ChangeSettings => {
                 // The change is merged into the stored settings as JSON.
                 let change = coracle_engine::settings::ChangeSettings::parse(&bytes)?;
+                if let Some(address) = change.shared_address() {
+                    server.api.check_shared_address(address).await?;
+                }
                 let settings = server.api.update(credential, change).await?;
                 reply(ChangeSettings, &settings)
             }

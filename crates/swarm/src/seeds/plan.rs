@@ -56,6 +56,8 @@ pub struct Plan {
     pub mutation: Option<Mutation>,
     /// The mean interval between bursts of administrative operations, if the run has any.
     pub(super) admin_every: Option<Duration>,
+    /// Whether the cluster has a shared address.
+    pub(super) has_address: bool,
     /// The disaster drill that runs first, in a cluster of its own.
     pub(super) drill: Option<Drill>,
     pub(super) claims: Claims,
@@ -121,6 +123,7 @@ impl Plan {
             webhook_takes: micros(rng, 0, 200_000),
             storage: StoragePlan::drawn(seed),
             admin_every: super::admin::drawn_interval(seed),
+            has_address: seed % 2 == 1,
             ..plan
         }
     }
@@ -163,6 +166,7 @@ impl Plan {
             trace_lines: crate::trace::LINES,
             mutation: None,
             admin_every: None,
+            has_address: false,
             drill: None,
             claims: Claims::Without,
             registers: 8 + rng.below(8),
@@ -218,6 +222,7 @@ impl Plan {
         let mut plan = Self {
             mutation: Some(mutation),
             admin_every: super::admin::interval_against(mutation),
+            has_address: mutation == Mutation::AddressOutlivesProcess,
             ..Self::basic(seed)
         };
         // Most mutations concern replication, which a single member lacks.

@@ -147,8 +147,13 @@ impl World {
     }
 
     /// `coracle settings`, for one setting.
-    pub(crate) fn change_setting(&mut self, process: Process, name: &str, value: u64) {
-        let json = json!({ name: value }).to_string();
+    pub(crate) fn change_setting(
+        &mut self,
+        process: Process,
+        name: &str,
+        value: impl Into<serde_json::Value>,
+    ) {
+        let json = json!({ name: value.into() }).to_string();
         let change = ChangeSettings::parse(json.as_bytes()).expect("the setting exists");
         self.update(process, change, |world, changed| {
             world

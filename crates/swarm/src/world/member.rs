@@ -69,6 +69,8 @@ pub(crate) struct Member {
     /// How far the member's wall clock is ahead, and its time at the last step.
     pub(super) ahead: Duration,
     last_step: Option<Now>,
+    /// The shared address is on the machine until this time.
+    pub(super) address_expires: Instant,
     /// The process is paused until this time.
     pub(super) paused: Option<Instant>,
     /// The events that arrived during a pause.
@@ -137,6 +139,7 @@ impl Member {
             controllers: Controllers::default(),
             ahead: Duration::ZERO,
             last_step: None,
+            address_expires: Instant::ZERO,
             paused: None,
             urgent: VecDeque::new(),
             ordinary: VecDeque::new(),
@@ -421,11 +424,13 @@ impl World {
             return;
         };
         let led = plane.is_leading();
+        let had_lease = plane.address_lease().is_some();
         let outputs = plane.step(now, input);
         let serves = plane.current_view().is_some()
             || self.settings.mutation == Some(Mutation::ServedTooEarly);
         let lead_changed = led != plane.is_leading();
         *wakeup = plane.next_wakeup();
+        self.follow_address_lease(m, had_lease);
         self.follow_keys(m);
         self.update_peer_table(m);
         for output in outputs {

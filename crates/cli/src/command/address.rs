@@ -1,0 +1,72 @@
+//! The address at which clients reach a cluster's Services.
+
+use anyhow::{Context as _, Result};
+use coracle::Applied;
+use coracle_routes::table::{GetAddress, TrustNetwork};
+use coracle_routes::types::ClusterAddress;
+
+use super::list::outside_ports;
+use super::object::Object;
+use crate::args::ClusterSelector;
+use crate::connection::{self, Connection};
+use crate::terminal::print_line;
+
+/// Asks for the cluster's name and shared address. An earlier version has neither.
+pub(super) async fn of(connection: &Connection) -> ClusterAddress {
+    connection
+        .call(GetAddress, &(), &())
+        .await
+        .unwrap_or_default()
+}
+
+/// Prints where the Services of a manifest are, if the cluster has a shared address or a name.
+pub(super) async fn print_applied(connection: &Connection, applied: &[Applied]) {
+    let services: Vec<_> = applied.iter().filter(|it| it.kind == "Service").collect();
+    if services.is_empty() {
+        return;
+    }
+    let cluster = of(connection).await;
+    let Some(host) = cluster.address.or(cluster.name) else {
+        return;
+    };
+    for Applied {
+        namespace, name, ..
+    } in services
+    {
+        // The objects have been applied, even if this user may not read them.
+        if let Some(namespace) = namespace
+            && let Ok(object) = Object::new("Service", namespace, name)
+            && let Ok(Some(service)) = object.find(connection).await
+        {
+            for port in outside_ports(&service) {
+                print_line(&format!("Service {name}: {host}:{port}"));
+            }
+        }
+    }
+}
+
+/// `coracle members trust-network`. It must never reach a member on another machine.
+pub(super) async fn trust_network(selector: &ClusterSelector) -> Result<()> {
+    let data_dir = match &selector.data_dir {
+        Some(directory) => directory.clone(),
+        None => connection::default_data_dir()?,
+    };
+    let entry = connection::entry_of(&data_dir)?.with_context(|| {
+        format!(
+            "no member is running on {}; `--data-dir` selects another directory",
+            data_dir.display()
+        )
+    })?;
+    let trusted = Connection::to_one(&entry)?
+        .call(TrustNetwork, &(), &())
+        .await?;
+    if trusted.ranges.is_empty() {
+        print_line("This machine is in no unknown network.");
+    }
+    for range in trusted.ranges {
+        print_line(&format!(
+            "This machine now serves its node ports and its Ingress in {range}."
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,262 @@
+//! Decides which member holds the cluster's shared address.
+//!
+//! A stored record names the holder, and changes only when something fails or stops. The holder
+//! renews its lease with linearizable reads, which need a majority but no disk.
+//!
+//! 1. Every member that can hold the address tries to take a free record.
+//! 2. A read that finds the member's own record, unchallenged, gives it a lease. The lease counts
+//!    from the start of that read.
+//! 3. The leader challenges a holder that does not keep up. A live holder removes the challenge.
+//! 4. The leader frees a record that has stayed challenged for longer than any lease lasts. A
+//!    holder that has removed the address from its interface frees the record at once.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use coracle_api::Revision;
+use coracle_api::cluster::settings::SETTINGS;
+use coracle_base::Instant;
+use coracle_raft::{MemberId, Status};
+use coracle_store::{Transaction, View};
+use serde::{Deserialize, Serialize};
+
+use crate::credentials::stored;
+
+/// The name of the record.
+const RECORD: &str = "address";
+/// The length of a lease. It outlasts an election.
+const LEASE: Duration = Duration::from_secs(3);
+/// How long the address may stay on an interface after its lease. Linux counts whole seconds.
+pub const REMOVAL_DELAY_MAX: Duration = Duration::from_secs(1);
+/// After this time without a renewal, the address is on no interface.
+const EXPIRY: Duration = LEASE.saturating_add(REMOVAL_DELAY_MAX);
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a holder may be silent or behind before the leader challenges it.
+const CHALLENGE_AFTER: Duration = Duration::from_secs(1);
+/// How long a member waits before it repeats a write that has had no effect.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// The permission to have the shared address on an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AddressLease {
+    pub address: Ipv4Addr,
+    /// The address must be gone within [`REMOVAL_DELAY_MAX`] of this time, even if the process is.
+    pub until: Instant,
+}
+
+/// The contents of a record that is not free.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Holder {
+    member: MemberId,
+    /// Changes whenever the member restarts or withdraws. Its write that frees the record may still
+    /// be on its way then, so the old record must not give it another lease.
+    candidacy: u32,
+    is_challenged: bool,
+}
+
+impl Holder {
+    fn of(view: &View) -> Option<Self> {
+        stored::read(view, RECORD).ok().flatten()
+    }
+}
+
+/// Returns the member that holds the shared address, unless the leader has lost contact with it.
+pub fn holder(view: &View) -> Option<MemberId> {
+    view.settings().shared_address()?;
+    let holder = Holder::of(view)?;
+    (!holder.is_challenged).then_some(holder.member)
+}
+
+/// What the control plane must do for the shared address.
+#[derive(Debug)]
+pub(crate) enum Action {
+    /// Start a linearizable read, and report it to [`SharedAddress::read_ended`].
+    Read,
+    Write(Transaction),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Read {
+    #[default]
+    Idle,
+    Began(Instant),
+    /// The machine has slept since the read began, so its age is unknown.
+    Outdated,
+}
+
+/// One member's part in the protocol.
+#[derive(Debug)]
+pub(crate) struct SharedAddress {
+    /// The record as this member would write it.
+    own: Holder,
+    is_candidate: bool,
+    started: Instant,
+    address: Option<Ipv4Addr>,
+    settings_revision: Revision,
+    holder: Option<Holder>,
+    record_revision: Option<Revision>,
+    /// When this member first saw that revision of the record.
+    record_seen: Instant,
+    lease: Option<AddressLease>,
+    read: Read,
+    next_read: Instant,
+    next_write: Instant,
+    next_check: Instant,
+    /// When this member, as the leader, last found the holder up to date.
+    holder_seen: Instant,
+    /// The index that the holder must have at the leader's next check.
+    expected_index: u64,
+}
+
+impl SharedAddress {
+    /// `nonce` must differ between the starts of a member.
+    pub(crate) fn new(now: Instant, member: MemberId, nonce: u32) -> Self {
+        Self {
+            own: Holder {
+                member,
+                candidacy: nonce,
+                is_challenged: false,
+            },
+            is_candidate: false,
+            started: now,
+            address: None,
+            settings_revision: Revision(0),
+            holder: None,
+            record_revision: None,
+            record_seen: now,
+            lease: None,
+            read: Read::Idle,
+            next_read: now,
+            next_write: now,
+            next_check: now,
+            holder_seen: now,
+            expected_index: 0,
+        }
+    }
+
+    pub(crate) fn lease(&self) -> Option<AddressLease> {
+        self.lease
+    }
+
+    pub(crate) fn next_wakeup(&self) -> Option<Instant> {
+        self.address.map(|_| self.next_check)
+    }
+
+    pub(crate) fn set_candidate(&mut self, now: Instant, is_candidate: bool) {
+        self.is_candidate = is_candidate;
+        self.next_check = now;
+        if !is_candidate {
+            self.lease = None;
+            self.own.candidacy = self.own.candidacy.wrapping_add(1);
+        }
+    }
+
+    /// The monotonic clock stands still while a machine sleeps, so the lease may have ended.
+    pub(crate) fn clock_jumped(&mut self) {
+        self.lease = None;
+        if self.read != Read::Idle {
+            self.read = Read::Outdated;
+        }
+    }
+
+    /// Ends the read. `view` is `None` if it has failed.
+    pub(crate) fn read_ended(&mut self, now: Instant, view: Option<&View>) {
+        let (Read::Began(began), Some(view)) = (std::mem::take(&mut self.read), view) else {
+            return;
+        };
+        self.follow(now, view);
+        if self.holder == Some(self.own) {
+            let until = began + LEASE;
+            self.lease = self.address.map(|address| AddressLease { address, until });
+        }
+    }
+
+    /// Runs after each step of the control plane.
+    pub(crate) fn step(
+        &mut self,
+        now: Instant,
+        view: &View,
+        status: impl FnOnce() -> Status,
+    ) -> Option<Action> {
+        self.follow(now, view);
+        self.lease
+            .take_if(|lease| lease.until <= now || Some(lease.address) != self.address);
+        if now < self.next_wakeup()? {
+            return None;
+        }
+        self.next_check = now + CHECK_INTERVAL;
+        if self.holder == Some(self.own) {
+            return self.renew(now);
+        }
+        let status = status();
+        let leads = status.leader? == self.own.member;
+        let wanted = match self.holder {
+            Some(holder) if holder.member != self.own.member && leads => {
+                self.supervise(now, holder, &status)
+            }
+            Some(holder) if holder.member != self.own.member => Some(holder),
+            _ if self.is_candidate => Some(self.own),
+            // A killed process of this member may have left the address on the interface.
+            own if now < self.started + EXPIRY => own,
+            _ => None,
+        };
+        if wanted == self.holder || now < self.next_write {
+            return None;
+        }
+        self.next_write = now + RETRY_AFTER;
+        Some(Action::Write(Transaction {
+            preconditions: vec![stored::unchanged(view, RECORD)],
+            writes: vec![stored::put(RECORD, &wanted)],
+            ..Transaction::default()
+        }))
+    }
+
+    fn follow(&mut self, now: Instant, view: &View) {
+        let settings_revision = view.last_change(&SETTINGS);
+        if self.settings_revision != settings_revision {
+            self.settings_revision = settings_revision;
+            self.address = view.settings().shared_address();
+        }
+        if self.address.is_none() {
+            return;
+        }
+        let record = view.object(&stored::key(RECORD));
+        let record_revision = record.map(|record| record.revision());
+        if self.record_revision != record_revision {
+            self.record_revision = record_revision;
+            self.holder = Holder::of(view);
+            self.record_seen = now;
+            self.holder_seen = now;
+            self.next_write = now;
+            self.next_check = now;
+        }
+    }
+
+    fn renew(&mut self, now: Instant) -> Option<Action> {
+        if self.read != Read::Idle || now < self.next_read {
+            return None;
+        }
+        self.read = Read::Began(now);
+        self.next_read = now + RENEW_INTERVAL;
+        Some(Action::Read)
+    }
+
+    /// Returns what the leader makes of another member's record.
+    fn supervise(&mut self, now: Instant, holder: Holder, status: &Status) -> Option<Holder> {
+        if holder.is_challenged {
+            return (now < self.record_seen + EXPIRY).then_some(holder);
+        }
+        // A holder whose disk hangs still answers, but none of its reads ends.
+        let expected = std::mem::replace(&mut self.expected_index, status.commit);
+        let peer = status.peers.iter().find(|peer| peer.id == holder.member);
+        if peer.is_some_and(|peer| peer.active && peer.matched >= expected) {
+            self.holder_seen = now;
+        }
+        Some(Holder {
+            is_challenged: now >= self.holder_seen + CHALLENGE_AFTER,
+            ..holder
+        })
+    }
+}

@@ -1,0 +1,138 @@
+//! Which clients the ports of Services and Ingresses serve, as a laptop changes its network and
+//! the shared address changes its machine.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use coracle_os::watch;
+use coracle_runtime::budget::Owner;
+use parking_lot::RwLock;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use crate::Range;
+use crate::accept::{self, Connection};
+#[cfg(all(feature = "daemon", target_os = "linux"))]
+pub use crate::host_network::shared_address;
+
+/// Other systems cannot let an IPv4 address expire, so a killed member would keep it.
+#[cfg(not(all(feature = "daemon", target_os = "linux")))]
+pub mod shared_address {
+    use std::io::{ErrorKind, Result};
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use super::Assignment;
+
+    pub fn add(_: &Assignment, _: Duration) -> Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    pub fn remove(_: &Assignment) -> Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    pub fn announce(_: &Assignment) -> Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    pub fn is_in_use(_: &Assignment, _: Duration) -> Result<bool> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    pub fn has_clients(_: Ipv4Addr) -> Result<bool> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    pub(crate) fn ignore_new_clients(_: &tokio::net::TcpListener, _: Ipv4Addr) -> Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+}
+
+/// Ends the interface name under which the machine lists the shared address.
+pub const SHARED_LABEL_SUFFIX: &str = ":co";
+
+/// The shared address, and the interface that it belongs on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Assignment {
+    pub address: Ipv4Addr,
+    pub interface: String,
+}
+
+/// A network to which this machine is directly connected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalNetwork {
+    pub interface: String,
+    pub range: Range,
+    /// The machine's own addresses there, including those of IPv6.
+    pub own: Vec<IpAddr>,
+}
+
+/// What this member does with the shared address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Holding {
+    #[default]
+    Nothing,
+    Serving,
+    /// The member is stopping. It ignores new clients of the address, so that their next attempt to
+    /// connect reaches the next holder.
+    Draining(Ipv4Addr),
+}
+
+/// The state that the listeners follow.
+#[derive(Debug, Default)]
+pub struct Exposure {
+    /// The networks whose clients are not served.
+    pub closed: RwLock<Vec<LocalNetwork>>,
+    pub holding: watch::Sender<Holding>,
+}
+
+impl Exposure {
+    /// Whether a client may use a port at the address `own`. This machine's programs always may.
+    pub(crate) fn admits(&self, client: SocketAddr, own: SocketAddr) -> bool {
+        let client = client.ip().to_canonical();
+        let own = own.ip().to_canonical();
+        // Linux accepts a packet for any of its addresses on any interface, so check both ends.
+        let is_through =
+            |network: &LocalNetwork| network.range.contains(client) || network.own.contains(&own);
+        client == own || !self.closed.read().iter().any(is_through)
+    }
+
+    /// Like [`accept::connections`], for a port that the cluster publishes.
+    pub(crate) async fn accept<Serving>(
+        &self,
+        listener: &TcpListener,
+        limit: usize,
+        owner: Owner,
+        closed: &CancellationToken,
+        serve: impl Fn(Connection, SocketAddr) -> Serving,
+    ) where
+        Serving: Future<Output = ()> + Send + 'static,
+    {
+        let serve_admitted = |stream: Connection, client| {
+            let own = stream.socket().local_addr();
+            let is_admitted = own.is_ok_and(|own| self.admits(client, own));
+            // Without the box, the task would have room for two of these large futures.
+            let serving = is_admitted.then(|| Box::pin(serve(stream, client)));
+            async move {
+                if let Some(serving) = serving {
+                    serving.await;
+                }
+            }
+        };
+        tokio::join!(
+            accept::connections(listener, limit, owner, closed, serve_admitted),
+            closed.run_until_cancelled(self.follow_drain(listener)),
+        );
+    }
+
+    async fn follow_drain(&self, listener: &TcpListener) {
+        let mut changes = self.holding.subscribe();
+        while changes.changed().await.is_ok() {
+            if let Holding::Draining(address) = *changes.borrow_and_update()
+                && let Err(error) = shared_address::ignore_new_clients(listener, address)
+            {
+                tracing::warn!(%error, "a port still accepts clients of the shared address");
+            }
+        }
+    }
+}

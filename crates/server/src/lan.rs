@@ -1,0 +1,97 @@
+//! The requests and the warnings about the shared address and unknown networks.
+
+use std::net::Ipv4Addr;
+
+use coracle_api::Status;
+use coracle_engine::Published as _;
+use coracle_engine::membership::shared_address::holder;
+use coracle_peers::lan::{LanReport, Obstacle};
+use coracle_routes::types::{ClusterAddress, TrustedNetworks};
+use coracle_why::{Member, Role};
+
+use crate::api_server::ApiServer;
+
+impl ApiServer {
+    pub(crate) fn cluster_address(&self) -> ClusterAddress {
+        let view = self.replica.local_view();
+        let name = self.peers.lan.get().and_then(|lan| lan.name());
+        let holder = holder(&view).filter(|_| self.replica.quorum_loss().is_none());
+        ClusterAddress {
+            name: name.map(str::to_owned),
+            address: view.settings().shared_address().map(|it| it.to_string()),
+            holder: holder.map(|member| member.0),
+        }
+    }
+
+    /// Refuses a new shared address unless it is free, and this member could hold it.
+    pub(crate) async fn check_shared_address(&self, address: Ipv4Addr) -> Result<(), Status> {
+        self.replica.read().await?;
+        if self.replica.view().settings().shared_address() == Some(address) {
+            return Ok(());
+        }
+        // A member that is switched off answers no probe.
+        let members = self.data_plane.api.member_addresses();
+        let checked = match self.peers.lan.get() {
+            None => Err(Obstacle::NotListening),
+            Some(_) if members.iter().any(|it| it.ip() == address) => Err(Obstacle::InUse),
+            Some(lan) => lan.check_address(address).await,
+        };
+        checked.map_err(|obstacle| {
+            Status::bad_request(cannot_hold(&self.data_plane.node, address, obstacle))
+        })
+    }
+
+    pub(crate) async fn hand_over_address(&self) {
+        if let Some(lan) = self.peers.lan.get() {
+            lan.hand_over().await;
+        }
+    }
+
+    pub(crate) fn trust_networks(&self) -> Result<TrustedNetworks, Status> {
+        let opened = match self.peers.lan.get() {
+            Some(lan) => lan.trust_networks().map_err(Status::internal)?,
+            None => Vec::new(),
+        };
+        let ranges = opened.iter().map(|it| it.range.to_string()).collect();
+        Ok(TrustedNetworks { ranges })
+    }
+
+    pub(crate) fn lan_report(&self) -> Option<LanReport> {
+        self.peers.lan.get().map(|lan| lan.report())
+    }
+
+    /// Warns of closed ports, and of a shared address that no second member could take over.
+    pub(crate) fn lan_warnings(
+        &self,
+        members: &[Member],
+        reports: &[Option<LanReport>],
+    ) -> Vec<String> {
+        let address = self.replica.view().settings().shared_address();
+        let mut warnings = Vec::new();
+        let mut obstacles = Vec::new();
+        let mut candidates = 0;
+        for (Member { name, role, .. }, report) in members.iter().zip(reports) {
+            let Some(report) = report else { continue };
+            if let Some(range) = report.closed {
+                warnings.push(format!(
+                    "{name} is in the unknown network {range}, so it has closed its node ports and its Ingress there. \
+                     To open them, run on {name}: coracle members trust-network"
+                ));
+            }
+            match address.zip(report.obstacle) {
+                Some((address, obstacle)) => {
+                    obstacles.push(cannot_hold(name, address, obstacle) + ".");
+                }
+                None => candidates += usize::from(*role != Role::Worker),
+            }
+        }
+        if candidates < 2 {
+            warnings.append(&mut obstacles);
+        }
+        warnings
+    }
+}
+
+fn cannot_hold(member: &str, address: Ipv4Addr, obstacle: Obstacle) -> String {
+    format!("{member} cannot hold {address}: {obstacle}")
+}

@@ -1,0 +1,76 @@
+//! The shared address. Every step also checks that at most one machine has it.
+
+use std::time::Duration;
+
+use coracle_swarm::Side::All;
+use coracle_swarm::{Class, MemberId, TestCluster};
+
+use crate::{mins, secs};
+
+/// Runs a scenario with a holder that leads, and with one that follows.
+fn with_each_holder(scenario: impl Fn(&mut TestCluster, MemberId)) {
+    for leads in [true, false] {
+        let mut c = TestCluster::members(3).seed(1).build();
+        c.share_address();
+        let holder = c.address_holder().unwrap();
+        let leader = c
+            .member_ids()
+            .into_iter()
+            .find(|id| (*id == holder) == leads);
+        c.transfer_lead(leader.unwrap());
+        c.run_for(secs(10));
+        assert_eq!(c.leader_of(All), leader);
+        scenario(&mut c, holder);
+    }
+}
+
+fn moves_within(c: &mut TestCluster, from: MemberId, most: Duration) {
+    c.run_until_within(most, |c| c.address_holder().is_some_and(|it| it != from));
+}
+
+#[test]
+fn the_address_leaves_a_killed_cut_off_or_frozen_member_within_seven_seconds() {
+    let faults: [fn(&mut TestCluster, MemberId); 3] = [
+        TestCluster::crash,
+        |c, holder| c.cut(holder, All),
+        |c, holder| c.pause(holder, secs(8)),
+    ];
+    for fault in faults {
+        with_each_holder(|c, holder| {
+            fault(c, holder);
+            moves_within(c, holder, secs(7));
+            c.heal();
+            c.run_for(secs(5));
+            assert_eq!(c.totals().of(Class::AddressLeases), 2);
+        });
+    }
+}
+
+#[test]
+fn a_holder_that_withdraws_is_replaced_at_once() {
+    with_each_holder(|c, holder| {
+        c.set_address_candidate(holder, false);
+        moves_within(c, holder, Duration::from_millis(200));
+    });
+}
+
+#[test]
+fn a_gap_of_three_seconds_does_not_move_the_address() {
+    with_each_holder(|c, holder| {
+        c.cut(holder, All);
+        c.run_for(secs(3));
+        c.heal();
+        c.run_for(secs(10));
+        assert_eq!(c.address_holder(), Some(holder));
+    });
+}
+
+#[test]
+fn holding_the_address_writes_nothing() {
+    with_each_holder(|c, _| {
+        let before = c.view().revision();
+        c.run_for(mins(1));
+        assert_eq!(c.view().revision(), before);
+        assert_eq!(c.totals().of(Class::AddressLeases), 1);
+    });
+}
