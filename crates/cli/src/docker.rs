@@ -122,9 +122,15 @@ impl LocalImage {
 
     /// Whether the image is known to be in no registry. Any other should keep its name, so that
     /// each node pulls it for its own architecture.
-    pub(crate) fn is_built_here(&self) -> bool {
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables, clippy::unused_async, reason = "only Linux asks the Engine"))]
+    pub(crate) async fn is_built_here(&self, name: &str) -> bool {
         // The containerd store gives every image a digest, and reports its origin separately.
         let origin = &self.0["Identity"];
+        // Older versions do not, but a node can find it out.
+        #[cfg(target_os = "linux")]
+        if origin.is_null() && self.0["Descriptor"].is_object() && let Ok(socket) = context::socket() {
+            return coracle::cli::is_local_image(socket, name).await;
+        }
         let was_built = !items(origin, "Build").is_empty() && items(origin, "Pull").is_empty();
         was_built || items(&self.0, "RepoDigests").is_empty()
     }
@@ -206,18 +212,15 @@ pub(crate) async fn containers() -> Result<Vec<Value>> {
 }
 
 async fn container_ids() -> Result<BTreeSet<String>> {
-    let mut arguments = vec!["ps", "--all", "--quiet", "--no-trunc"];
-    // The others have never run or never will, and the Engine may list some that it cannot inspect.
-    arguments.extend([
-        "--filter=status=running",
-        "--filter=status=paused",
-        "--filter=status=restarting",
-        "--filter=status=exited",
-    ]);
-    let listed = output(&arguments).await?;
+    // Podman rejects a filter for a state that it does not have.
+    let listed = output(&["ps", "--all", "--no-trunc", "--format={{.ID}} {{.State}}"]).await?;
+    // These have never run or never will, and the Engine may list some that it cannot inspect.
+    let unused = ["created", "removing", "dead"];
     Ok(String::from_utf8_lossy(&listed)
         .lines()
-        .map(str::to_owned)
+        .filter_map(|line| line.split_once(' '))
+        .filter(|(_, state)| !unused.contains(state))
+        .map(|(id, _)| id.to_owned())
         .collect())
 }
 

@@ -17,6 +17,8 @@ pub use coracle_manifest::report::Report;
 pub use coracle_manifest::run::Verb;
 #[cfg(feature = "docker")]
 pub use coracle_member::data_plane::help_host_network;
+#[cfg(feature = "docker")]
+pub use coracle_member::is_local_image;
 pub use coracle_member::recovery::Recovery;
 #[cfg(feature = "docker")]
 pub use coracle_member::recovery::delete_container_files;

@@ -37,3 +37,6 @@ mod restart;
 pub mod services;
 pub mod stand_in;
 pub mod start;
+
+#[cfg(feature = "docker")]
+pub use coracle_runtime_docker::is_local_image;

@@ -20,6 +20,7 @@ use crate::error::DockerError;
 use crate::sandbox_image;
 
 pub(crate) mod copy;
+mod exported;
 mod fetched;
 mod load;
 mod origin;

@@ -42,7 +42,7 @@ pub use coracle_fuse::check as check_fuse;
 pub use error::{DockerError, EngineError, VolumeError};
 pub use helper::{HelperOptions, start_helper};
 pub use images::DockerImage;
-pub use images::copy::EngineImages;
+pub use images::copy::{EngineImages, is_local_image};
 pub use inside::{PodNetwork, PodVolume};
 pub use machine::remove_files;
 pub use network::reserve;

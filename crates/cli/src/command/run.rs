@@ -51,7 +51,7 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
             image = workload.prepare(program).await?;
         } else if let Some(local) = LocalImage::find(&image).await {
             workload.adapt_to(&local).await?;
-            if !local.is_built_here() {
+            if !local.is_built_here(&image).await {
                 image = digest::record(&image, Some(&local), "").await;
             }
         }
@@ -136,8 +136,8 @@ async fn look_up(
         );
         digest::catch_up(name, deployed).await?;
         let mut local = LocalImage::find(name).await;
-        if let Some(built) = local.take_if(|image| image.is_built_here()) {
-            return Ok(Some(Program::of_image(name, built)));
+        if let Some(built) = &local && built.is_built_here(name).await {
+            return Ok(Some(Program::of_image(name, built.clone())));
         }
         let is_imported = record
             .as_ref()

@@ -154,7 +154,7 @@ pub(crate) async fn inspect(plan: &Plan, target: &Target) -> Result<BTreeMap<Str
             .await
             .filter(|_| !request.is_wasm);
         let is_built =
-            request.build.is_some() || local.as_ref().is_some_and(LocalImage::is_built_here);
+            request.build.is_some() || match &local { Some(local) => local.is_built_here(&request.name).await, None => false };
         if !is_built
             && !target
                 .stored

@@ -3,6 +3,7 @@
 //! Archives are sent without names. The receiver tags an image only after verifying it.
 
 use std::io;
+use std::path::PathBuf;
 
 use bollard::Docker;
 use bollard::models::ImageInspect;
@@ -11,14 +12,15 @@ use bytes::Bytes;
 use coracle_api::cluster::images::ImageVersion;
 use coracle_base::Timestamp;
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::load::{LOAD_WAIT, tag, unpack};
 use super::origin::{self, Origin};
-use super::{inspect, tagged};
-use crate::engine::{describe, is_missing};
+use super::{exported, inspect, tagged};
+use crate::engine::{Engine, describe, is_missing};
 use crate::error::DockerError;
 
 /// The images of one Docker Engine. Each error is a message from the Engine or about a failed
@@ -30,13 +32,17 @@ impl EngineImages {
     /// Returns the image with this name and whether it is known to be local rather than pulled, or
     /// `None` if the Engine does not have it.
     pub async fn find(&self, name: &str) -> Result<Option<(ImageVersion, bool)>, DockerError> {
-        let found = inspect(&self.0, name).await?;
-        let is_local = |found: &ImageInspect| {
-            origin::of(name, found, &self.0.client_version()) == Origin::Machine
+        let Some(found) = inspect(&self.0, name).await? else {
+            return Ok(None);
+        };
+        let is_local = match origin::of(name, &found, &self.0.client_version()) {
+            Origin::Machine => true,
+            Origin::Registry => false,
+            Origin::Unknown => exported::is_local(&self.0, name, &found).await,
         };
         // Use the short form that `docker images` shows.
         let shown = name.strip_prefix("docker.io/library/").unwrap_or(name);
-        Ok(found.map(|found| (version(shown, &found), is_local(&found))))
+        Ok(Some((version(shown, &found), is_local)))
     }
 
     /// Streams the image with this ID as a `docker save` archive.
@@ -88,6 +94,16 @@ impl EngineImages {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns whether the Engine at `socket` has this image, and has not pulled it.
+pub fn is_local_image(socket: PathBuf, name: &str) -> BoxFuture<'_, bool> {
+    Box::pin(async move {
+        let Ok((docker, _)) = Engine::new(socket).connect().await else {
+            return false;
+        };
+        matches!(EngineImages(docker).find(name).await, Ok(Some((_, true))))
+    })
 }
 
 /// Describes an image's version. Docker's two image stores give the same image different IDs, so
