@@ -122,13 +122,23 @@ impl LocalImage {
 
     /// Whether the image is known to be in no registry. Any other should keep its name, so that
     /// each node pulls it for its own architecture.
-    #[cfg_attr(not(target_os = "linux"), expect(unused_variables, clippy::unused_async, reason = "only Linux asks the Engine"))]
+    #[cfg_attr(
+        not(target_os = "linux"),
+        expect(
+            unused_variables,
+            clippy::unused_async,
+            reason = "only Linux asks the Engine"
+        )
+    )]
     pub(crate) async fn is_built_here(&self, name: &str) -> bool {
         // The containerd store gives every image a digest, and reports its origin separately.
         let origin = &self.0["Identity"];
         // Older versions do not, but a node can find it out.
         #[cfg(target_os = "linux")]
-        if origin.is_null() && self.0["Descriptor"].is_object() && let Ok(socket) = context::socket() {
+        if origin.is_null()
+            && self.0["Descriptor"].is_object()
+            && let Ok(socket) = context::socket()
+        {
             return coracle::cli::is_local_image(socket, name).await;
         }
         let was_built = !items(origin, "Build").is_empty() && items(origin, "Pull").is_empty();

@@ -7,7 +7,8 @@ use crate::harness::{Cluster, CommandOutput, Docker, Engine, Hosts, eventually, 
 use crate::tests;
 
 tests! {
-    without_root_a_helper_routes_containers_to_services_and_exits_with_its_process: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv")],
+    without_root_a_helper_routes_containers_to_services_and_exits_with_its_process: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv"), Program("iptables")],
+    a_node_whose_engine_has_another_network_takes_no_containers_and_says_why: [Docker, OwnDocker, Namespaces, Program("setpriv")],
 }
 
 const APPLICATION: &str = "
@@ -47,6 +48,15 @@ fn unprivileged(cluster: &Cluster) -> Command {
 
 fn without_root_a_helper_routes_containers_to_services_and_exits_with_its_process() {
     let hosts = Hosts::new(1);
+    // The machine has a firewall like ufw, and a route like that of a hotspot.
+    for command in [
+        "iptables -P INPUT DROP",
+        "iptables -A INPUT -i lo -j ACCEPT",
+        "iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT",
+        "ip route add blackhole 10.42.0.0/24",
+    ] {
+        hosts.exec(0, &["sh", "-c", command]).ok();
+    }
     let engine = Engine::new(Some(hosts.name(0)));
     let docker = Docker::at(&engine.host());
     let mut cluster = Cluster::not_started();
@@ -105,6 +115,10 @@ fn without_root_a_helper_routes_containers_to_services_and_exits_with_its_proces
         let routes = hosts.exec(0, &["ip", "route", "show", "table", "main"]);
         let is_clean = !tables.stdout.contains("coracle")
             && !routes.stdout.contains("dev lo")
+            && !hosts
+                .exec(0, &["iptables", "-S", "INPUT"])
+                .ok()
+                .contains("coracle")
             && helpers().is_empty();
         if is_clean {
             Ok(())
@@ -129,4 +143,56 @@ fn without_root_a_helper_routes_containers_to_services_and_exits_with_its_proces
     });
     assert!(cluster.signal("INT").success());
     eventually("a graceful shutdown leaves nothing behind", is_clean);
+}
+
+fn a_node_whose_engine_has_another_network_takes_no_containers_and_says_why() {
+    const CAUSE: &str = "the Engine has its own network";
+
+    let hosts = Hosts::new(1);
+    let engine = Engine::new(None);
+    let docker = Docker::at(&engine.host());
+    let mut cluster = Cluster::not_started();
+    let up = [
+        "up",
+        "--name",
+        &docker.node,
+        "--host-network",
+        "auto",
+        "--docker",
+    ];
+    let with_engine = [&up[..], &[docker.socket()]].concat();
+    cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &with_engine);
+    cluster.write("application.yaml", APPLICATION);
+    let coracle = |arguments: &[&str]| hosts.run_on(0, &cluster, arguments);
+    let apply = ["apply", "-f", "application.yaml"];
+    coracle(&apply).ok();
+    eventually("the pod's explanation blames the node", || {
+        let ran = coracle(&["why", "pod/web"]);
+        if ran.stdout.starts_with("On node") && ran.stdout.contains(CAUSE) {
+            Ok(())
+        } else {
+            Err(ran)
+        }
+    });
+    let status = coracle(&["status"]);
+    assert!(
+        status.code != Some(0) && status.stdout.contains(CAUSE),
+        "{status:?}"
+    );
+    assert!(coracle(&apply).stderr.contains(CAUSE));
+    assert!(docker.containers("coracle.dev/container").is_empty());
+    assert!(cluster.signal("INT").success());
+    assert_eq!(docker.leftovers(), Vec::<String>::new());
+
+    let without_engine = [&up[..], &["off"]].concat();
+    cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &without_engine);
+    let node = format!("node/{}", docker.node);
+    eventually("the node is healthy without containers", || {
+        let ran = hosts.run_on(0, &cluster, &["why", &node]);
+        if ran.stdout.contains("is ready") {
+            Ok(())
+        } else {
+            Err(ran)
+        }
+    });
 }

@@ -136,7 +136,9 @@ async fn look_up(
         );
         digest::catch_up(name, deployed).await?;
         let mut local = LocalImage::find(name).await;
-        if let Some(built) = &local && built.is_built_here(name).await {
+        if let Some(built) = &local
+            && built.is_built_here(name).await
+        {
             return Ok(Some(Program::of_image(name, built.clone())));
         }
         let is_imported = record

@@ -153,8 +153,11 @@ pub(crate) async fn inspect(plan: &Plan, target: &Target) -> Result<BTreeMap<Str
         let local = LocalImage::find(&request.name)
             .await
             .filter(|_| !request.is_wasm);
-        let is_built =
-            request.build.is_some() || match &local { Some(local) => local.is_built_here(&request.name).await, None => false };
+        let is_built = request.build.is_some()
+            || match &local {
+                Some(local) => local.is_built_here(&request.name).await,
+                None => false,
+            };
         if !is_built
             && !target
                 .stored
