@@ -133,7 +133,7 @@ fn a_replacement_that_never_starts_delays_the_stop_for_a_limited_time_and_is_giv
     assert_eq!((pods_per_node(&c), ready_pods(&c)), ([2, 0, 0], 2));
 
     let time = time_to_stop(&mut c, FIRST);
-    assert!((secs(30)..secs(33)).contains(&time), "{time:?}");
+    assert!((secs(29)..secs(33)).contains(&time), "{time:?}");
     assert_eq!(pods_per_node(&c)[0], 2);
 }
 

@@ -141,7 +141,7 @@ impl Handover {
             if entry.is_terminating() {
                 progress.awaited.insert(workload);
                 if grace > Some(GRACE_SECONDS_MAX) {
-                    progress.actions.push(shorten_grace(pod));
+                    progress.actions.extend(shorten_grace(pod));
                 }
                 continue;
             }
@@ -253,12 +253,15 @@ fn is_at_quota(set: &Object) -> bool {
     failure.message().contains("exceeded quota")
 }
 
-fn shorten_grace(pod: &Object) -> Action {
-    Action::Delete {
+fn shorten_grace(pod: &Object) -> [Action; 2] {
+    let message =
+        format!("The pod has {GRACE_SECONDS_MAX} s to exit, because its node is stopping");
+    let deletion = Action::Delete {
         key: pod.key().clone(),
         uid: pod.metadata().uid.clone(),
         revision: None,
         propagation: None,
         grace_period: Some(GRACE_SECONDS_MAX),
-    }
+    };
+    deletion.then(notice(pod, "GracePeriodShortened", message))
 }
