@@ -45,6 +45,9 @@ fn main() -> ExitCode {
         Some(owner::COMMAND) => return owner::run(),
         Some(small_machine::COMMAND) => return small_machine::run(),
         Some(what_works_where::COMMAND) => return what_works_where::run_column(),
+        Some(filter) if filter.starts_with("any_laptop") => {
+            return harness::run(&[guides::any_laptop::TESTS], None);
+        }
         _ => {}
     }
     let subjects = [

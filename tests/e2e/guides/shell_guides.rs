@@ -27,13 +27,16 @@ tests! {
 }
 
 /// The machine names in the prompts. An empty prompt and all files belong to the first.
-const NAMES: [&str; 3] = ["desk", "laptop", "kitchen"];
+pub(super) const NAMES: [&str; 4] = ["desk", "laptop", "kitchen", "visitor"];
+/// The last machine is only a client.
+pub(super) const VISITOR: usize = 3;
 /// A reader repeats these commands until the cluster has done its work.
-const REPEATED: [&str; 10] = [
+const REPEATED: [&str; 11] = [
     DEV,
     "coracle image list",
     "coracle logs",
     "coracle members",
+    "coracle status",
     "coracle volume list",
     "grep -x",
     "coracle why",
@@ -56,11 +59,11 @@ const STOP_DEV: &str = "kill -INT $(cat ~/dev.pid) && rm ~/dev.pid";
 /// How long a step may take if it builds, copies and starts several container images.
 const CONTAINER_STEP: Duration = Duration::from_mins(6);
 
-struct Machines {
+pub(super) struct Machines {
     /// One for each machine, or none.
     engines: Vec<Engine>,
-    hosts: Hosts,
-    homes: [Cluster; 3],
+    pub(super) hosts: Hosts,
+    pub(super) homes: [Cluster; 4],
     suspended: Cell<Option<Suspended>>,
 }
 
@@ -71,7 +74,7 @@ struct Suspended {
 }
 
 impl Machines {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let machines = Self {
             engines: Vec::new(),
             hosts: Hosts::new(NAMES.len()),
@@ -86,7 +89,7 @@ impl Machines {
 
     fn with_docker() -> Self {
         let mut machines = Self::new();
-        for host in 0..NAMES.len() {
+        for host in 0..VISITOR {
             machines
                 .engines
                 .push(Engine::new(Some(machines.hosts.name(host))));
@@ -94,16 +97,20 @@ impl Machines {
         machines
     }
 
-    fn suspend(&self, host: usize) {
+    pub(super) fn member_on(&self, host: usize) -> Pid {
         let file = self.homes[host].path(".local/share/coracle/server.json");
         let server: Value = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
         let pid = server["pid"].as_i64().and_then(|pid| pid.try_into().ok());
-        let member = pid.and_then(Pid::from_raw).expect("the file has a pid");
+        pid.and_then(Pid::from_raw).expect("the file has a pid")
+    }
+
+    fn suspend(&self, host: usize) {
+        let member = self.member_on(host);
         kill_process(member, Signal::STOP).expect("the member runs");
         self.suspended.set(Some(Suspended { host, member }));
     }
 
-    fn run(&self, host: usize, line: &str) -> CommandOutput {
+    pub(super) fn run(&self, host: usize, line: &str) -> CommandOutput {
         if let Some(suspended) = self.suspended.get().filter(|it| it.host == host) {
             self.suspended.set(None);
             let _ = kill_process(suspended.member, Signal::CONT);
@@ -148,7 +155,7 @@ impl Machines {
 impl Drop for Machines {
     fn drop(&mut self) {
         self.run(0, STOP_DEV);
-        (0..NAMES.len()).for_each(|host| drop(self.run(host, "coracle down")));
+        (0..VISITOR).for_each(|host| drop(self.run(host, "coracle down")));
     }
 }
 
@@ -194,7 +201,7 @@ fn follow(machines: &Machines, guide: &str, files: &[(&str, &[u8])]) {
     follow_on(machines, guide);
 }
 
-fn follow_on(machines: &Machines, guide: &str) {
+pub(super) fn follow_on(machines: &Machines, guide: &str) {
     let timeout = if machines.engines.is_empty() {
         Duration::from_mins(1)
     } else {
@@ -250,6 +257,10 @@ fn follow_on(machines: &Machines, guide: &str) {
 }
 
 fn the_guide_to_three_laptops_holds() {
+    after_the_laptops_guide();
+}
+
+pub(super) fn after_the_laptops_guide() -> Machines {
     // The guide's machines have no access to a registry, so they cannot build it.
     let todo = built_example("todo", "todo.wasm");
     let program = [("todo.wasm", todo.as_slice())];
@@ -261,6 +272,7 @@ fn the_guide_to_three_laptops_holds() {
         include_str!("../../../docs/guides/laptops.md"),
         &program,
     );
+    machines
 }
 
 fn the_guide_from_source_to_a_service_holds() {

@@ -1,0 +1,372 @@
+//! What a client on a fourth machine sees of the laptops guide's cluster.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use std::{io, thread};
+
+use coracle_api::json::items;
+use rustix::process::{Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::shell_guides::{Machines, NAMES, VISITOR, after_the_laptops_guide, follow_on};
+use crate::harness::{Test, eventually};
+use crate::tests;
+
+tests! {
+    a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted: [Namespaces, Program("curl"), Members(3)],
+    ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them: [Namespaces, Program("curl"), Members(3)],
+    the_name_leads_to_a_live_member: [Namespaces, Program("avahi-daemon"), Program("curl"), Members(3)],
+    each_workload_survives_each_laptop_as_the_status_predicts: [Namespaces, Program("tc"), Program("curl"), WasmTargets, Members(3)],
+}
+
+/// The others need Avahi or minutes, so they run only if the first argument names this module.
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(2).0;
+
+const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
+const ADDRESS: &str = "192.168.1.50";
+const WEB: u16 = 30080;
+const SINGLE: u16 = 30082;
+const PINNED: u16 = 30083;
+const WORKLOADS: [(&str, u16); 4] = [
+    ("web", WEB),
+    ("todo", 30081),
+    ("single", SINGLE),
+    ("pinned", PINNED),
+];
+const INGRESS: &str = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web}, \
+                       spec: {defaultBackend: {service: {name: web, port: {number: 3000}}}}}";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Stop,
+    Unplug,
+    Kill,
+}
+
+/// The guide's manifest with one replica, under another name and port.
+fn manifest(name: &str, port: u16) -> String {
+    let mut blocks = GUIDE.split("```");
+    let web = blocks
+        .find_map(|block| block.strip_prefix("yaml\n"))
+        .unwrap();
+    web.replace(": web", &format!(": {name}"))
+        .replace("replicas: 3", "replicas: 1")
+        .replace(&WEB.to_string(), &port.to_string())
+}
+
+fn pinned_to(node: &str, manifest: &str) -> String {
+    let selector = format!("nodeSelector: {{kubernetes.io/hostname: {node}}}");
+    manifest.replace("containers:", &format!("{selector}\n      containers:"))
+}
+
+impl Machines {
+    /// Starts three members without a shared address. `kitchen` runs a web server behind an Ingress.
+    fn serve_web(&self) {
+        follow_on(self, GUIDE.split_once("## 3.").unwrap().0);
+        self.apply(&format!(
+            "{}---\n{INGRESS}",
+            pinned_to("kitchen", &manifest("web", WEB))
+        ));
+    }
+
+    fn apply(&self, manifest: &str) {
+        self.homes[0].write("more.yaml", manifest);
+        self.run(0, "coracle apply -f more.yaml --wait").ok();
+    }
+
+    /// Requests a page from the fourth machine.
+    fn visit(&self, host: &str, port: u16) -> io::Result<()> {
+        self.hosts.inside(VISITOR, || get(host, port))
+    }
+
+    fn holders(&self) -> Vec<usize> {
+        let holds = |host: &usize| {
+            self.hosts
+                .exec(*host, &["ip", "address"])
+                .ok()
+                .contains(ADDRESS)
+        };
+        (0..VISITOR).filter(holds).collect()
+    }
+
+    fn until_prints(&self, host: usize, command: &str, text: &str) {
+        eventually(&format!("`{command}` prints {text}"), || {
+            let ran = self.run(host, command);
+            if ran.stdout.contains(text) {
+                Ok(())
+            } else {
+                Err(ran)
+            }
+        });
+    }
+
+    /// Waits until everything works, and returns the workloads that would not survive a machine.
+    fn at_risk_without(&self, host: usize) -> Vec<Value> {
+        for (name, port) in WORKLOADS {
+            eventually(&format!("{name} answers"), || self.visit(ADDRESS, port));
+        }
+        eventually("all copies have caught up", || {
+            let ran = self.run(host, "coracle volume list");
+            if ran.stdout.matches("follower, lag 0").count() == 2 {
+                Ok(())
+            } else {
+                Err(ran)
+            }
+        });
+        let status: Value = eventually("nothing needs attention", || {
+            let ran = self.run(host, "coracle status -o json");
+            let status = serde_json::from_str(&ran.stdout).ok();
+            status.filter(|_| ran.code == Some(0)).ok_or(ran)
+        });
+        let risks = items(&status, "workloadRisks").iter();
+        risks
+            .filter(|risk| risk["node"] == NAMES[host])
+            .flat_map(|risk| items(risk, "subjects"))
+            .cloned()
+            .collect()
+    }
+
+    /// Stops a member while the visitor keeps calling the stateless workloads.
+    fn stop_unnoticed(&self, host: usize) {
+        let hosts = &self.hosts;
+        let (stopping, stopped) = std::sync::mpsc::channel::<()>();
+        let calls = move || {
+            let pause = Duration::from_millis(20);
+            while stopped.recv_timeout(pause) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+                get(ADDRESS, WEB).expect("no request to web fails");
+                get(ADDRESS, SINGLE).expect("no request to single fails");
+            }
+        };
+        thread::scope(|scope| {
+            scope.spawn(|| hosts.inside(VISITOR, calls));
+            self.run(host, "coracle down").ok();
+            drop(stopping);
+        });
+    }
+}
+
+fn get(host: &str, port: u16) -> io::Result<()> {
+    let address = SocketAddr::new(host.parse().unwrap(), port);
+    let mut stream = TcpStream::connect_timeout(&address, REQUEST_TIMEOUT)?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: home\r\nConnection: close\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    if response.starts_with("HTTP/1.1 200") {
+        Ok(())
+    } else {
+        Err(io::Error::other(response))
+    }
+}
+
+fn each_workload_survives_each_laptop_as_the_status_predicts() {
+    let machines = after_the_laptops_guide();
+    machines.apply(&manifest("single", SINGLE));
+    machines.apply(&pinned_to("laptop", &manifest("pinned", PINNED)));
+    for fault in [Fault::Stop, Fault::Unplug, Fault::Kill] {
+        // Wherever the address is at first, its holder's turn comes.
+        for (host, machine) in NAMES[..VISITOR].iter().enumerate() {
+            let at_risk = machines.at_risk_without(host);
+            match fault {
+                Fault::Stop => machines.stop_unnoticed(host),
+                Fault::Unplug => machines.hosts.plug(host, false),
+                Fault::Kill => kill_process(machines.member_on(host), Signal::KILL).unwrap(),
+            }
+            let when = format!("after {fault:?} of {machine}");
+            eventually(&format!("another machine has the address {when}"), || {
+                let holders = machines.holders();
+                if holders.len() == 1 && holders != [host] {
+                    Ok(())
+                } else {
+                    Err(holders)
+                }
+            });
+            for (name, port) in WORKLOADS {
+                let answers = format!("{name} answers {when}");
+                if at_risk.contains(&json!(format!("deployment/{name}"))) {
+                    assert_eq!(name, "pinned", "nothing else depends on {machine}");
+                    assert!(machines.visit(ADDRESS, port).is_err(), "{answers}");
+                } else {
+                    eventually(&answers, || machines.visit(ADDRESS, port));
+                }
+            }
+            match fault {
+                Fault::Unplug => machines.hosts.plug(host, true),
+                Fault::Stop | Fault::Kill => drop(machines.run(host, "coracle up -d").ok()),
+            }
+        }
+    }
+    machines.until_prints(
+        VISITOR,
+        &format!("curl -m 5 http://{ADDRESS}:30081"),
+        "item 50",
+    );
+}
+
+/// Checks the API's certificate for a host, at an address.
+fn check_api(machines: &Machines, host: &str, address: &str) {
+    let ca = machines.run(1, r#"eval "$(coracle credentials)"; cat "$CORACLE_CA""#);
+    machines.homes[VISITOR].write("ca.crt", &ca.ok());
+    let curl =
+        format!("curl -m 5 --cacert ca.crt --connect-to ::{address}: https://{host}:6443/livez");
+    machines.until_prints(VISITOR, &curl, "ok");
+}
+
+fn a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted() {
+    let machines = Machines::new();
+    machines.serve_web();
+    let set = |address: &str| machines.run(0, &format!("coracle settings --address {address}"));
+    for (address, reason) in [
+        ("192.168.1.13", "is in use"),
+        ("192.168.1.10", "is in use"),
+        ("192.168.1.255", "reserved"),
+        ("192.168.2.50", "none of its known networks"),
+        ("home", "not an IPv4 address"),
+    ] {
+        let error = set(address).fails();
+        assert!(error.contains(reason), "{address}: {error}");
+    }
+    set(ADDRESS).ok();
+    eventually("the Ingress answers", || machines.visit(ADDRESS, 80));
+    check_api(&machines, ADDRESS, ADDRESS);
+    machines.until_prints(1, "coracle list", &format!("{ADDRESS}:{WEB}"));
+    // The cluster's own use of the address is no conflict.
+    set(ADDRESS).ok();
+    assert!(!machines.run(0, "coracle members").ok().contains(ADDRESS));
+    set("none").ok();
+    eventually("no machine has the address", || {
+        machines.holders().pop().map_or(Ok(()), Err)
+    });
+}
+
+/// Avahi's daemon on the fourth machine, with a `/run` of its own.
+struct Avahi(Child);
+
+impl Avahi {
+    fn start(machines: &Machines) -> Self {
+        // The daemon looks up its user even if it stays root.
+        let script = r"mount -t tmpfs none /run && cd /run &&
+            echo avahi:x:0:0::/: >passwd && mount --bind passwd /etc/passwd &&
+            echo avahi:x:0: >group && mount --bind group /etc/group &&
+            printf '[server]\nenable-dbus=no\n' >avahi.conf &&
+            exec avahi-daemon --no-drop-root --no-chroot --no-rlimits -f /run/avahi.conf";
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", script]);
+        let daemon = machines
+            .hosts
+            .on(VISITOR, &command)
+            .stderr(Stdio::null())
+            .spawn();
+        Self(daemon.expect("it starts"))
+    }
+
+    /// Resolves a name as nss-mdns does, and returns the address or the error's last word.
+    fn resolve(&self, name: &str) -> io::Result<String> {
+        let root = format!("/proc/{}/root", self.0.id());
+        let mut socket = UnixStream::connect(root + "/run/avahi-daemon/socket")?;
+        socket.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+        socket.write_all(format!("RESOLVE-HOSTNAME-IPV4 {name}\n").as_bytes())?;
+        let answer = io::read_to_string(socket)?;
+        Ok(answer
+            .split_whitespace()
+            .last()
+            .unwrap_or_default()
+            .to_owned())
+    }
+
+    fn until_resolves(&self, name: &str, to: &[&str]) -> String {
+        eventually(&format!("{name} is one of {to:?}"), || {
+            match self.resolve(name) {
+                Ok(address) if to.contains(&address.as_str()) => Ok(address),
+                other => Err(other),
+            }
+        })
+    }
+}
+
+impl Drop for Avahi {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn the_name_leads_to_a_live_member() {
+    let machines = Machines::new();
+    machines.serve_web();
+    let avahi = Avahi::start(&machines);
+    let name = machines
+        .run(0, r"coracle list | grep -o 'coracle-.*\.local'")
+        .ok();
+    let name = name.trim();
+    let mut addresses = vec!["192.168.1.10", "192.168.1.11", "192.168.1.12"];
+    let first = avahi.until_resolves(name, &addresses);
+    eventually("the Service answers", || machines.visit(&first, WEB));
+    check_api(&machines, name, &first);
+
+    let lost = addresses.iter().position(|it| *it == first).unwrap();
+    machines.hosts.plug(lost, false);
+    addresses.remove(lost);
+    avahi.until_resolves(name, &addresses);
+
+    machines
+        .run(
+            (lost + 1) % VISITOR,
+            &format!("coracle settings --address {ADDRESS}"),
+        )
+        .ok();
+    avahi.until_resolves(name, &[ADDRESS]);
+}
+
+fn ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them() {
+    const KITCHEN: usize = 2;
+    let machines = Machines::new();
+    machines
+        .run(KITCHEN, "ip route add default via 192.168.1.1")
+        .ok();
+    let meet_router = |hardware: &str| {
+        let command = format!("ip neighbour replace 192.168.1.1 dev eth0 lladdr {hardware}");
+        machines.hosts.exec(KITCHEN, &["sh", "-c", &command]).ok();
+    };
+    meet_router("02:00:00:00:00:01");
+    machines.serve_web();
+    let until_open = |address: &str| {
+        for port in [WEB, 80] {
+            eventually("the port is open", || machines.visit(address, port));
+        }
+    };
+    let check_closed = |address: &str| {
+        machines.until_prints(
+            KITCHEN,
+            "coracle status",
+            "kitchen is in the unknown network",
+        );
+        for port in [WEB, 80] {
+            machines.until_prints(KITCHEN, &format!("curl -m 5 127.0.0.1:{port}"), "Hello");
+            machines.visit(address, port).unwrap_err();
+        }
+    };
+    until_open("192.168.1.12");
+
+    // The café has the same addresses as the home, but another router.
+    machines.hosts.plug(0, false);
+    machines.hosts.plug(1, false);
+    meet_router("02:00:00:00:00:02");
+    check_closed("192.168.1.12");
+    machines.run(KITCHEN, "coracle members trust-network").ok();
+    until_open("192.168.1.12");
+
+    // The laptop starts in the next network, and a second one follows it there.
+    kill_process(machines.member_on(KITCHEN), Signal::KILL).unwrap();
+    for host in 1..NAMES.len() {
+        machines.hosts.move_to(host, &format!("192.168.7.1{host}"));
+    }
+    machines.run(KITCHEN, "coracle up >up.log 2>&1 &").ok();
+    check_closed("192.168.7.12");
+    machines.hosts.plug(1, true);
+    until_open("192.168.7.12");
+}
