@@ -16,9 +16,6 @@ services:
   api:
     build: ./api
     environment: *database-client
-    expose: [3000]
-    deploy:
-      endpoint_mode: vip # nginx resolves the name only once
     init: true
     healthcheck:
       test: [CMD, busybox, wget, -qO-, "http://127.0.0.1:3000/version"]

@@ -894,7 +894,8 @@ pub(crate) struct Recover {
 pub(crate) struct Logs {
     /// NAME or KIND/NAME of a pod, or of a workload or Service to select its pod with the most
     /// restarts
-    pub(crate) pod: String,
+    #[arg(required_unless_present = "all_pods")]
+    pub(crate) pod: Option<String>,
     /// The container, if the pod has several
     #[arg(short, long)]
     pub(crate) container: Option<String>,
@@ -904,7 +905,8 @@ pub(crate) struct Logs {
     /// count back from the most recently terminated one
     #[arg(long, value_name = "first|1..5")]
     pub(crate) instance: Option<String>,
-    /// Show all pods of the workload or Service together, each line with its pod and container
+    /// Show all pods of the workload or Service together, each line with its pod and container.
+    /// Without a name, show those of the namespace, such as a Compose project
     #[arg(long, conflicts_with = "instance")]
     pub(crate) all_pods: bool,
     /// Keep printing new lines

@@ -7,25 +7,32 @@
 //! | `project` | finding the files, and running `docker compose config` |
 //! | `key` | reading the model, so that no key is dropped in silence |
 //! | `plan` | the translation's input and result, and its steps in order |
-//! | `pod`, `mounts`, `network`, `workload` | the keys of a service |
+//! | `pod`, `mounts`, `devices`, `pre_start`, `network`, `policy`, `workload` | the keys of a service |
 //! | `binds` | imported directories, and paths that every node has |
 //! | `images` | building images, and finding out what only an image knows |
 
 pub(crate) mod binds;
+mod devices;
 pub(crate) mod images;
 mod key;
 mod mounts;
 mod network;
 pub(crate) mod plan;
 mod pod;
+mod policy;
+mod pre_start;
 pub(crate) mod project;
 #[cfg(test)]
 mod tests;
 mod workload;
 
-use coracle_api::typed::{Container, HostPathVolumeSource, PodSpec, VolumeMount, Workload};
+use coracle_api::json::push;
+use coracle_api::typed::{
+    AnyObject, Container, HostPathVolumeSource, PodSpec, VolumeMount, Workload,
+};
 use coracle_api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL};
-use serde_json::Value;
+use coracle_api::workload::pod::escape_references;
+use serde_json::{Value, json};
 
 /// The label that names an object's project.
 pub(crate) const PROJECT_LABEL: &str = "app.kubernetes.io/part-of";
@@ -38,6 +45,12 @@ pub(crate) const MANAGER_LABEL: &str = MANAGED_BY_LABEL;
 pub(crate) const MANAGER: &str = MANAGED_BY_COMPOSE;
 /// The label by which a pinned service selects its node.
 pub(crate) const NODE_LABEL: &str = "kubernetes.io/hostname";
+/// The kinds that a service can become.
+pub(crate) const WORKLOADS: [&str; 3] = ["Deployment", "DaemonSet", "Job"];
+/// How the names of the init containers for `pre_start` begin.
+pub(crate) const PRE_START_PREFIX: &str = "pre-start-";
+/// The annotation of a claim with the name that its volume has under Docker.
+const VOLUME_NAME: &str = "coracle.dev/volume-name";
 /// The top-level key that lists the bind mounts to which others may write too.
 pub(crate) const SHARED_PATHS: &str = "x-shared-paths";
 /// The top-level key that lists the paths that have the same files on all machines.
@@ -49,6 +62,27 @@ pub(crate) const CLAIM_GIBIBYTES: u64 = 100;
 pub(crate) fn object_name(name: &str) -> String {
     let dashed = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     dashed.trim_matches('-').to_ascii_lowercase()
+}
+
+/// Returns the [`SERVICE_LABEL`] of a service's one-off commands. No object name has a dot.
+pub(crate) fn one_off_name(service: &str) -> String {
+    format!("{service}.run")
+}
+
+pub(crate) fn volume_name(claim: &Value) -> Option<&str> {
+    AnyObject(claim).metadata().annotations().get(VOLUME_NAME)
+}
+
+/// Adds or replaces a variable of a container.
+pub(crate) fn set_variable(container: &mut Value, name: &str, value: &str) {
+    if let Some(Value::Array(variables)) = container.get_mut("env") {
+        variables.retain(|variable| variable["name"] != name);
+    }
+    push(
+        container,
+        "env",
+        json!({"name": name, "value": escape_references(value)}),
+    );
 }
 
 pub(crate) fn pod_of(workload: &Value) -> &Value {

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_api::json::{entries, items};
+use coracle_api::json::{entries, items, strings};
 use coracle_api::well_known::NAMESPACE_IMAGE_HOST;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -158,13 +158,18 @@ impl LocalImage {
     /// contents, so a rebuilt image rolls out, and a rollback finds the earlier one. No registry
     /// has it, so pods should use it with `imagePullPolicy: Never`.
     pub(crate) async fn pin(&self, repository: &str) -> Result<String> {
+        let reference = self.pinned_name(repository);
+        self.tag(&reference).await?;
+        Ok(reference)
+    }
+
+    /// Returns the reference that [`Self::pin`] gives the image.
+    pub(crate) fn pinned_name(&self, repository: &str) -> String {
         let image = &self.0;
         // The ID may cover an attestation, which has the time of even a fully cached build.
         let contents = json!([image["Architecture"], image["RootFS"], image["Config"]]);
         let hash = fingerprint(contents.to_string().as_bytes());
-        let reference = format!("{repository}:{hash}");
-        self.tag(&reference).await?;
-        Ok(reference)
+        format!("{repository}:{hash}")
     }
 
     pub(crate) async fn tag(&self, name: &str) -> Result<()> {
@@ -179,6 +184,11 @@ impl LocalImage {
     pub(crate) fn volumes(&self) -> Vec<String> {
         let volumes = entries(&self.0["Config"], "Volumes");
         volumes.map(|(path, _)| path.clone()).collect()
+    }
+
+    /// Returns the image's `CMD`.
+    pub(crate) fn command(&self) -> Vec<String> {
+        strings(&self.0["Config"], "Cmd")
     }
 
     /// Returns the image's `HEALTHCHECK`, or null.

@@ -79,6 +79,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     ("run migrate.wasm --job --secret db", "Run a program once"),
     (
+        "run --service api -n shop -- rake db:seed",
+        "Run a command like a Compose service",
+    ),
+    (
         "run task.wasm --job --fuel 1G",
         "Stop it after a billion instructions",
     ),
@@ -108,6 +112,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     (
         "why svc/web -n shop",
         "Find out why a Service is not responding",
+    ),
+    (
+        "logs --all-pods -n shop -f",
+        "Follow all logs of a Compose project",
     ),
     (
         "logs web --instance first",

@@ -18,6 +18,9 @@ tests! {
     applying_again_changes_only_what_has_changed_and_keeps_volumes: [Compose],
     a_failed_dependency_holds_back_its_dependents_and_runs_again: [Compose],
     a_service_that_has_failed_over_is_healthy_and_can_be_renamed_unless_it_left_files_behind: [Compose, Members(2)],
+    a_name_leads_to_every_port_of_its_service_but_only_from_a_common_network: [Compose],
+    a_stopped_service_starts_again_and_a_project_has_one_log: [Compose],
+    two_projects_share_a_named_volume_or_are_refused: [Compose],
     dev_applies_each_change_and_outlasts_a_broken_file: [Compose],
     a_container_gets_its_user_its_files_and_a_filled_volume: [Compose, Docker, Fuse],
 }
@@ -102,7 +105,7 @@ fn a_refusal_names_the_file_and_the_line_before_a_cluster_starts() {
     write_project(&user, &["web: {image: web, pids_limit: 9}"]);
     user.write(
         "more.yaml",
-        "services:\n  web:\n    ports: !reset []\n    devices: [/dev/dri]",
+        "services:\n  web:\n    ports: !reset []\n    device_cgroup_rules: [a]",
     );
     let error = user
         .coracle(&["up", "--memory", "-f", "compose.yaml", "-f", "more.yaml"])
@@ -112,7 +115,7 @@ fn a_refusal_names_the_file_and_the_line_before_a_cluster_starts() {
         "{error}"
     );
     assert!(
-        error.contains("more.yaml:4: services.web.devices: "),
+        error.contains("more.yaml:4: services.web.device_cgroup_rules: "),
         "{error}"
     );
 }
@@ -141,13 +144,13 @@ fn applying_again_changes_only_what_has_changed_and_keeps_volumes() {
         .fails();
     assert!(error.contains("web cannot publish TCP port"), "{error}");
 
-    let web = web.replace("deploy: {", "deploy: {endpoint_mode: vip, ");
+    let web = web.replace("deploy: {", "deploy: {endpoint_mode: dnsrr, ");
     write_project(&cluster, &[&web, &tool]);
     cluster.coracle(&["apply", "-f", ".", "--dry-run"]).ok();
     assert_eq!(cluster.names("deployments"), ["store", "tool", "web"]);
     cluster.coracle(&APPLY).ok();
     assert_eq!(cluster.names("deployments"), ["tool", "web"]);
-    assert_ne!(cluster.field("service/web", "/spec/clusterIP"), "None");
+    assert_eq!(cluster.field("service/web", "/spec/clusterIP"), "None");
 
     cluster.coracle(&["delete", "-f", "compose.yaml"]).ok();
     assert_eq!(cluster.names("services"), ["kubernetes"]);
@@ -196,6 +199,79 @@ fn a_failed_dependency_holds_back_its_dependents_and_runs_again() {
     );
 }
 
+fn a_name_leads_to_every_port_of_its_service_but_only_from_a_common_network() {
+    let cluster = Cluster::up();
+    let (web, address) = published_server(&cluster);
+    // Without a declared port, the guest serves 8080.
+    let unexposed = SERVER.replace("expose: [3000], ", "");
+    let store = format!("my_store: {{{unexposed}, container_name: store.internal}}");
+    write_project(&cluster, &[&web, &store]);
+    cluster.coracle(&APPLY).ok();
+    let fixed = cluster.field("service/my-store", "/spec/clusterIP");
+    for host in ["my_store", "store.internal", &fixed] {
+        until_page_has(
+            &address,
+            &format!("/fetch?{host}:8080"),
+            "served by my-store",
+        );
+    }
+
+    let services = format!("open: {{{SERVER}, networks: [common]}}, closed: {{{SERVER}}}");
+    let networks = "common: {name: default_default, external: true}";
+    cluster.write(
+        "compose.yaml",
+        &format!("{{name: other, services: {{{services}}}, networks: {{{networks}}}}}"),
+    );
+    cluster.coracle(&APPLY).ok();
+    until_page_has(&address, "/fetch?open.other:3000", "served by open");
+    let (Ok(page) | Err(page)) = http_get(&address, "/fetch?closed.other:3000");
+    assert!(page.contains("ConnectionRefused"), "{page}");
+}
+
+fn a_stopped_service_starts_again_and_a_project_has_one_log() {
+    let cluster = Cluster::up();
+    write_project(
+        &cluster,
+        &[
+            &format!("one: {{{SERVER}}}"),
+            &format!("two: {{{SERVER}, scale: 2}}"),
+        ],
+    );
+    cluster.coracle(&APPLY).ok();
+    for name in ["deployment/one", "deployment/two"] {
+        cluster.patch(name, json!({"spec": {"replicas": 0}}));
+    }
+    cluster.coracle(&APPLY).ok();
+    assert_eq!(
+        cluster.fields("deployments", "/status/readyReplicas"),
+        ["1", "2"]
+    );
+    for prefix in ["[pod/one-", "[pod/two-"] {
+        until_contains(prefix, || cluster.coracle(&["logs", "--all-pods"]).ok());
+    }
+}
+
+fn two_projects_share_a_named_volume_or_are_refused() {
+    let cluster = Cluster::up();
+    let apply = |name: &str, namespace: &str| {
+        let service = format!("{name}: {{{SERVER}, scale: 0, volumes: ['data:/data:nocopy']}}");
+        let volumes = "{data: {name: shared-library}}";
+        cluster.write(
+            "compose.yaml",
+            &format!("{{name: {name}, services: {{{service}}}, volumes: {volumes}}}"),
+        );
+        cluster.coracle(&["apply", "-f", "compose.yaml", "-n", namespace])
+    };
+    apply("first", "default").ok();
+    let error = apply("second", "second").fails();
+    assert!(
+        error.contains("apply this project with -n default"),
+        "{error}"
+    );
+    apply("second", "default").ok();
+    assert_eq!(cluster.names("persistentvolumeclaims"), ["shared-library"]);
+}
+
 fn dev_applies_each_change_and_outlasts_a_broken_file() {
     let cluster = Cluster::up();
     let (web, address) = published_server(&cluster);
@@ -242,7 +318,7 @@ services:
     user: www
     command: [sh, -c, 'echo $$(id -u) $$(cat /data/seed /run/secrets/key /motto /app.conf /shared/file)']
     volumes: ["data:/data", "./app.conf:/app.conf:ro", "./shared:/shared"]
-    secrets: [key]
+    secrets: [{{source: key, uid: "33", mode: 0400}}]
     configs: [motto]
 volumes: {{data: }}
 secrets: {{key: {{environment: KEY}}}}
@@ -261,6 +337,19 @@ configs: {{motto: {{content: "inline "}}}}
     applied.ok();
     let log = cluster.logs(&cluster.names("pods")[0]);
     assert_eq!(log, "33 built pa$$word inline copied mounted\n");
+    let script = "echo $(id -u) $WORD $(cat /data/seed) $(stat -c %u:%a /run/secrets/key)";
+    let one_off = [
+        "run",
+        "--service",
+        "task",
+        "-e",
+        "WORD=once",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ];
+    assert_eq!(cluster.coracle(&one_off).ok(), "33 once built 33:400\n");
     cluster.coracle(&["delete", "-f", "compose.yaml"]).ok();
 }
 

@@ -16,6 +16,10 @@ pub(crate) struct Run {
     /// Run the program once as a Job, print its output, and exit with its exit code
     #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal", "initialize"])]
     pub(crate) job: bool,
+    /// Take the name as that of an applied Compose service, and run the command after `--` once,
+    /// with that service's image, variables, volumes and networks
+    #[arg(long, requires = "arguments")]
+    pub(crate) service: bool,
     #[command(flatten)]
     pub(crate) workload: WorkloadOptions,
     /// Print the manifest instead of applying it

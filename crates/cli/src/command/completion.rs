@@ -172,7 +172,9 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
         {
             objects(target.selector, "pod", &target.namespace)
         }
-        Command::Logs(logs) if logs.pod == CURSOR => objects(logs.selector, "pod", &logs.namespace),
+        Command::Logs(logs) if logs.pod.as_deref() == Some(CURSOR) => {
+            objects(logs.selector, "pod", &logs.namespace)
+        }
         Command::Why(why) if why.object.last()? == CURSOR => {
             match (&why.object[..], typed.split_once('/')) {
                 ([kind, _], _) => objects(why.selector, kind, &why.namespace),

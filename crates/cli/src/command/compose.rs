@@ -7,6 +7,7 @@ mod existing;
 mod import;
 mod lost;
 mod origin;
+mod shared_volumes;
 mod writers;
 
 use std::collections::BTreeSet;
@@ -60,7 +61,7 @@ pub(super) async fn manifests(
 ) -> Result<Vec<Value>> {
     let mut target = offline_target(namespace.map_or_else(|| project.name(), str::to_owned));
     target.imports = imports;
-    let plan = translate(project, target).await?;
+    let plan = translate(project, target, false).await?;
     if !plan.sources.is_empty() {
         note("A manifest imports no files, so new claims would start empty.");
     }
@@ -95,8 +96,8 @@ fn offline_target(namespace: String) -> Target {
 }
 
 /// Translates a project with the images that this machine has, and prints the notes.
-async fn translate(project: &Project, mut target: Target) -> Result<Plan> {
-    target.images = images::inspect(&Plan::new(project, &target)?, &target).await?;
+async fn translate(project: &Project, mut target: Target, may_tag: bool) -> Result<Plan> {
+    target.images = images::inspect(&Plan::new(project, &target)?, &target, may_tag).await?;
     let plan = Plan::new(project, &target)?;
     for line in &plan.notes {
         note(line);
@@ -175,6 +176,9 @@ impl<'a> Stack<'a> {
                 .labels()
                 .get(NODE_LABEL)
                 .map(str::to_owned),
+            pod_network: existing::pod_network(&node),
+            pod_networks: existing::pod_networks(self.connection).await,
+            plain_host_names: existing.plain_host_names(),
             host_paths: existing.host_paths(),
             claims: existing.claims(),
             imports: self.imports.clone(),
@@ -194,7 +198,7 @@ impl<'a> Stack<'a> {
                 check_none_is_left_out(&service, existing.claims_outside(&plan))?;
             }
         }
-        let mut plan = translate(self.project, target).await?;
+        let mut plan = translate(self.project, target, !self.is_dry_run).await?;
         origin::record(&mut plan, self.project);
         Ok(plan)
     }
@@ -203,6 +207,7 @@ impl<'a> Stack<'a> {
     pub(super) async fn roll_out(&self, plan: &Plan) -> Result<()> {
         let existing = Existing::read(self).await?;
         existing.check(plan)?;
+        shared_volumes::check(self, &existing, plan).await?;
         let imports = import::find(self, plan, &existing).await?;
         writers::check(self, plan, &imports).await?;
         existing::check_ports_are_free(self, plan).await?;
@@ -211,8 +216,17 @@ impl<'a> Stack<'a> {
         let missing = || plan.permanent.iter().filter(|object| !existing.has(object));
         let obsolete = existing.obsolete(plan);
         lost::check_can_stop(self, &obsolete).await?;
+        for workload in plan.objects().filter(|object| existing.is_stopped(object)) {
+            self.resume(workload, self.options.clone().dry_run(true))
+                .await?;
+            note(&format!(
+                "{} is stopped, and applying starts it.",
+                service_of(workload)
+            ));
+        }
         // The server would compare these with the objects that they replace.
-        let is_comparable = |object: &&Value| !existing.must_replace(object);
+        let is_comparable =
+            |object: &&Value| !existing.must_replace(object) && !existing.is_stopped(object);
         let checked = missing().chain(plan.objects().filter(is_comparable));
         if self.is_dry_run {
             imports.iter().for_each(import::Import::note_dry_run);
@@ -235,7 +249,7 @@ impl<'a> Stack<'a> {
         self.send(Verb::Apply, supporting).await?;
         for service in &plan.services {
             self.await_dependencies(plan, service).await?;
-            self.send(Verb::Apply, [&service.workload]).await?;
+            self.start_service(&existing, service).await?;
         }
         if self.wait.is_some() {
             for service in &plan.services {
@@ -246,6 +260,29 @@ impl<'a> Stack<'a> {
         unmounted::warn(self.connection, &self.namespace, &workloads).await;
         self.remove_leftovers(&existing).await?;
         self.print_addresses(plan).await
+    }
+
+    async fn start_service(&self, existing: &Existing<'_>, service: &Service) -> Result<()> {
+        let workload = &service.workload;
+        if existing.is_stopped(workload) {
+            self.resume(workload, self.options.clone()).await?;
+        }
+        if existing.has_completed(workload) {
+            note(&format!(
+                "{} has completed, and runs again only after a change or after: coracle delete job/{}{}",
+                service.name,
+                name_of(workload),
+                self.connection.namespace_flag(&self.namespace)
+            ));
+        }
+        self.send(Verb::Apply, [workload]).await
+    }
+
+    /// Applies a stopped workload, and takes its number of pods back from whoever has stopped it.
+    async fn resume(&self, workload: &Value, options: ApplyOptions) -> Result<()> {
+        let mut workload = workload.clone();
+        coracle_api::json::default(&mut workload["spec"], "replicas", 1);
+        self.apply_quietly([&workload], options.force(true)).await
     }
 
     /// Deletes the project's objects, except for its claims and its namespace.

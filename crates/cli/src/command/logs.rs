@@ -10,7 +10,7 @@ use coracle_api::typed::{ContainerStatus, Pod};
 
 use self::follow::Prefixed;
 use self::together::Selection;
-use super::object::Object;
+use super::object::{Object, collection};
 use crate::args::Logs;
 use crate::connection::{self, Connection, encode};
 use crate::terminal::{note, write};
@@ -26,9 +26,14 @@ pub(crate) async fn run(logs: Logs) -> Result<()> {
 
 async fn print_all_pods(connection: Connection, logs: Logs) -> Result<()> {
     let namespace = logs.namespace.on(&connection);
-    let object = Object::named(&connection, namespace, &logs.pod).await?;
+    let pods = if let Some(name) = &logs.pod {
+        let object = Object::named(&connection, namespace, name).await?;
+        pods_of(&connection, namespace, &object).await?
+    } else {
+        format!("{}?labelSelector=", collection("Pod", namespace)?)
+    };
     let selection = Selection {
-        pods: pods_of(&connection, namespace, &object).await?,
+        pods,
         container: logs.container,
         timestamps: logs.timestamps,
         tail: logs.tail,
@@ -59,7 +64,8 @@ async fn pods_of(connection: &Connection, namespace: &str, object: &Object) -> R
 /// Returns the path and query of the log that the arguments select.
 async fn log_path(connection: &Connection, logs: Logs) -> Result<String> {
     let namespace = logs.namespace.on(connection);
-    let pod = pod_of(connection, namespace, &logs.pod).await?;
+    let name = logs.pod.context("name a pod, or add --all-pods")?;
+    let pod = pod_of(connection, namespace, &name).await?;
     let mut query = Vec::new();
     let mut add = |name: &str, value: Option<String>| {
         query.extend(value.map(|value| format!("{name}={}", encode(&value))));
@@ -131,7 +137,7 @@ mod tests {
         }))
         .await;
         let logs = Logs {
-            pod: "deployment/d?1".into(),
+            pod: Some("deployment/d?1".into()),
             container: Some("c&follow=true".into()),
             namespace: crate::args::NamespaceOption {
                 given: Some("n?1".into()),

@@ -4,6 +4,7 @@
 pub(super) mod images;
 mod job;
 mod objects;
+mod one_off;
 mod volumes;
 pub(super) mod workload;
 
@@ -26,6 +27,9 @@ use crate::docker::{self, LocalImage, digest};
 use crate::terminal::{note, print_documents, print_line};
 
 pub(crate) async fn run(mut run: Run) -> Result<()> {
+    if run.service {
+        return Box::pin(one_off::run(&run)).await;
+    }
     run.workload.no_service |= run.job;
     let program = if is_path(&run.source) {
         Some(Program::read(Path::new(&run.source)).await?)

@@ -6,6 +6,7 @@ use std::fs;
 
 use anyhow::{Context as _, Result};
 use coracle::cli::unmounted_volumes;
+use coracle_api::json::set;
 use coracle_api::well_known::BUILT_IMAGE_HOST;
 use serde_json::Value;
 
@@ -29,6 +30,8 @@ pub(super) struct Request {
     /// A `USER[:GROUP]` that contains a name.
     pub(super) user: Option<String>,
     pub(super) needs_health_check: bool,
+    /// The other images that its `pre_start` steps use.
+    pub(super) of_steps: BTreeSet<String>,
     /// The mount points of volumes.
     pub(super) directories: Vec<String>,
 }
@@ -43,6 +46,10 @@ pub(crate) struct Image {
     pub(super) user: Option<User>,
     /// The `HEALTHCHECK` in the format of Docker Engine, or null.
     pub(super) health_check: Value,
+    /// The names with digests for [`Request::of_steps`].
+    pub(super) of_steps: BTreeMap<String, String>,
+    /// Its `CMD`.
+    pub(super) command: Vec<String>,
     /// The paths of its `VOLUME` instructions.
     pub(super) volumes: Vec<String>,
     /// The mount points that exist in the image. `None` if they cannot be copied.
@@ -57,6 +64,13 @@ pub(super) struct User {
 }
 
 impl User {
+    /// Makes a container run as this user.
+    pub(super) fn run(self, container: &mut Value) {
+        let context = &mut container["securityContext"];
+        context["runAsUser"] = self.id.into();
+        set(context, "runAsGroup", self.group);
+    }
+
     /// Resolves `USER[:GROUP]` with the contents of `/etc/passwd` and `/etc/group`.
     pub(super) fn resolve(text: &str, users: &str, groups: &str) -> Option<Self> {
         let (user, group) = text.split_once(':').unwrap_or((text, ""));
@@ -107,6 +121,12 @@ pub(crate) async fn fetch(
         if request.is_wasm || imported.contains(name) {
             continue;
         }
+        for other in request.of_steps.iter().filter(|_| request.may_pull) {
+            if request.must_pull || LocalImage::find(other).await.is_none() {
+                note(&format!("Pulling {other}."));
+                LocalImage::pull(other).await;
+            }
+        }
         if request.must_pull && !docker::is_in_no_registry(name) {
             if LocalImage::pull(name).await.is_some() {
                 continue;
@@ -144,12 +164,27 @@ async fn build(request: &Request) -> Result<()> {
     build.run().await?.tag(&request.name).await
 }
 
-/// Inspects the images that this machine has, and returns the answers by service.
-pub(crate) async fn inspect(plan: &Plan, target: &Target) -> Result<BTreeMap<String, Image>> {
+/// Inspects the images that this machine has, and returns the answers by service. Without
+/// `may_tag`, a built image keeps its name unless an earlier apply has pinned it.
+pub(crate) async fn inspect(
+    plan: &Plan,
+    target: &Target,
+    may_tag: bool,
+) -> Result<BTreeMap<String, Image>> {
     let mut images = BTreeMap::new();
     for service in &plan.services {
         let request = &service.image;
         let image: &mut Image = images.entry(service.name.clone()).or_default();
+        for name in &request.of_steps {
+            let local = LocalImage::find(name).await;
+            if let Some(local) = &local
+                && local.is_built_here(name).await
+            {
+                continue;
+            }
+            let recorded = digest::record(name, local.as_ref(), "").await;
+            image.of_steps.insert(name.clone(), recorded);
+        }
         let local = LocalImage::find(&request.name)
             .await
             .filter(|_| !request.is_wasm);
@@ -170,11 +205,13 @@ pub(crate) async fn inspect(plan: &Plan, target: &Target) -> Result<BTreeMap<Str
             continue;
         };
         if is_built {
-            image.pinned = Some(
-                local
-                    .pin(&repository(&target.namespace, &service.name))
-                    .await?,
-            );
+            let repository = repository(&target.namespace, &service.name);
+            image.pinned = if may_tag {
+                Some(local.pin(&repository).await?)
+            } else {
+                let name = local.pinned_name(&repository);
+                LocalImage::find(&name).await.map(|_| name)
+            };
         }
         if request.needs_health_check {
             image.health_check = local.health_check().clone();
@@ -182,6 +219,7 @@ pub(crate) async fn inspect(plan: &Plan, target: &Target) -> Result<BTreeMap<Str
         if let Some(user) = &request.user {
             image.user = find_user(&request.name, user).await?;
         }
+        image.command = local.command();
         image.volumes = local.volumes();
         let container = &pod_of(&service.workload)["containers"][0];
         let mut paths = unmounted_volumes(&image.volumes, mount_points(container));

@@ -71,8 +71,8 @@ const WITHOUT_EFFECT: &[Reason] = &[
 
 const REFUSED: &[Reason] = &[
     Reason {
-        keys: &["devices", "gpus", "device_cgroup_rules"],
-        text: "a pod cannot be given single devices; with `privileged: true` and a bind mount, it can use any",
+        keys: &["reservations.devices", "gpus", "device_cgroup_rules"],
+        text: "a pod gets only the files in /dev that the service's own `devices` list",
     },
     Reason {
         keys: &[
@@ -99,10 +99,6 @@ const REFUSED: &[Reason] = &[
     Reason {
         keys: &["pids_limit", "limits.pids"],
         text: "a pod cannot set its own limit on processes",
-    },
-    Reason {
-        keys: &["uid", "gid"],
-        text: "these files belong to root, and every user can read them unless `mode` is set",
     },
 ];
 

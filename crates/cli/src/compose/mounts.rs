@@ -11,12 +11,15 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle::cli::unmounted_volumes;
+use coracle_api::annotations::compose::FileOwner;
 use coracle_api::json::{include, push, set, text};
 use serde_json::{Value, json};
 
 use super::key::Key;
 use super::pod::Draft;
-use super::{CLAIM_GIBIBYTES, SERVICE_LABEL, binds, mount_points, object_name, workload};
+use super::{
+    CLAIM_GIBIBYTES, SERVICE_LABEL, VOLUME_NAME, binds, mount_points, object_name, workload,
+};
 use crate::docker::files::Source;
 use crate::image_volumes::{claim_name, fill};
 use crate::manifest::fingerprint;
@@ -33,7 +36,13 @@ const FILES: &str = "files";
 struct CopiedFile {
     target: String,
     bytes: Vec<u8>,
+    access: Access,
+}
+
+#[derive(Clone, Copy)]
+struct Access {
     mode: u32,
+    owner: FileOwner,
 }
 
 pub(super) fn translate(draft: &mut Draft<'_>) {
@@ -199,6 +208,16 @@ pub(super) fn claim_object(draft: &Draft<'_>, name: &str) -> Value {
     });
     let mut claim = draft.object("v1", "PersistentVolumeClaim", name, spec);
     set(&mut claim["metadata"]["labels"], SERVICE_LABEL, Value::Null);
+    let definitions = draft.root.get("volumes").children();
+    let mut named = definitions
+        .iter()
+        .map(|definition| text(definition.raw, "name"));
+    // The copy of `coracle dev` has volumes of its own.
+    if !draft.project.is_renamed()
+        && let Some(volume) = named.find(|volume| draft.claims[name].volumes.contains(*volume))
+    {
+        claim["metadata"]["annotations"][VOLUME_NAME] = volume.into();
+    }
     claim
 }
 
@@ -216,11 +235,11 @@ fn configuration_file(draft: &Draft<'_>, mount: &Key<'_>) -> Option<CopiedFile> 
     let bytes = read(path).ok()?;
     let is_text = !bytes.is_empty() && !bytes.contains(&0);
     let target = mount.get("target").text()?.to_owned();
-    let mode = mode_of(path);
+    let access = access_of(path).ok()?;
     (is_text || source == "/etc/localtime").then_some(CopiedFile {
         target,
         bytes,
-        mode,
+        access,
     })
 }
 
@@ -235,18 +254,32 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A copy loses its owner, so every user of the container may read it.
-#[cfg(unix)]
-fn mode_of(path: &Path) -> u32 {
+/// A copy has the mode and the owner of its original, as a mounted file would.
+#[cfg(target_os = "linux")]
+fn access_of(path: &Path) -> io::Result<Access> {
     use std::os::unix::fs::MetadataExt as _;
-    let is_executable = path.metadata().is_ok_and(|file| file.mode() & 0o111 != 0);
-    if is_executable { 0o555 } else { 0o444 }
+    let file = path.metadata()?;
+    Ok(Access {
+        mode: file.mode() & 0o777,
+        owner: FileOwner {
+            user: file.uid(),
+            group: file.gid(),
+        },
+    })
 }
 
-/// Docker Desktop makes every file from Windows executable.
-#[cfg(not(unix))]
-fn mode_of(_: &Path) -> u32 {
-    0o555
+/// Docker Desktop lets every user of a container read a mounted file, and run one from Windows.
+#[cfg(not(target_os = "linux"))]
+fn access_of(path: &Path) -> io::Result<Access> {
+    let file = path.metadata()?;
+    #[cfg(unix)]
+    let is_executable = std::os::unix::fs::MetadataExt::mode(&file) & 0o111 != 0;
+    #[cfg(not(unix))]
+    let is_executable = file.is_file();
+    Ok(Access {
+        mode: if is_executable { 0o555 } else { 0o444 },
+        owner: FileOwner::default(),
+    })
 }
 
 fn host_path(draft: &mut Draft<'_>, mount: &Key<'_>) {
@@ -267,6 +300,9 @@ fn host_path(draft: &mut Draft<'_>, mount: &Key<'_>) {
         }
     } else if may_create && (path.is_dir() || !path.exists()) {
         host_path["type"] = "DirectoryOrCreate".into();
+    } else if path.is_dir() {
+        // Without a type, the node would create it, for example while its disk is not mounted.
+        host_path["type"] = "Directory".into();
     } else if matches!(path.try_exists(), Ok(false)) {
         mount.refuse(format!("{source} does not exist"));
     }
@@ -293,12 +329,17 @@ fn granted_file<'a>(
     if !target.starts_with('/') {
         target = format!("{directory}/{target}");
     }
-    grant.get("uid").accept_if(&["0"]);
-    grant.get("gid").accept_if(&["0"]);
     // Newer versions of Compose print the mode in octal, as a string.
-    let mut mode = match grant.get("mode").text() {
+    let mode = match grant.get("mode").text() {
         Some(octal) => u32::from_str_radix(octal, 8).ok(),
         None => grant.get("mode").number(),
+    };
+    let mut access = Access {
+        mode: mode.unwrap_or(0o444),
+        owner: FileOwner {
+            user: grant.get("uid").number().unwrap_or(0),
+            group: grant.get("gid").number().unwrap_or(0),
+        },
     };
 
     let definition = draft.root.get(section).get(source);
@@ -306,8 +347,14 @@ fn granted_file<'a>(
     let content = definition.get("content").text();
     let bytes = if let Some(file) = definition.get("file").text() {
         draft.copied.push(file.into());
-        mode.get_or_insert(mode_of(Path::new(file)));
+        if ["uid", "gid", "mode"]
+            .iter()
+            .any(|name| grant.get(name).is_set())
+        {
+            grant.note("as under Docker Compose, the `file` keeps its own owner and mode");
+        }
         let refuse = |error: &io::Error| definition.refuse(format!("cannot read {file}: {error}"));
+        access = access_of(Path::new(file)).inspect_err(refuse).ok()?;
         read(Path::new(file)).inspect_err(refuse).ok()?
     } else if let Some(variable) = definition.get("environment").text() {
         let Some(Some(value)) = draft.project.variables.get(variable) else {
@@ -324,7 +371,7 @@ fn granted_file<'a>(
     Some(CopiedFile {
         target,
         bytes,
-        mode: mode.unwrap_or(0o444),
+        access,
     })
 }
 
@@ -344,7 +391,13 @@ fn add_files(draft: &mut Draft<'_>, files: &[CopiedFile]) {
         let point =
             json!({"name": FILES, "mountPath": file.target, "subPath": key, "readOnly": true});
         push(&mut draft.container, "volumeMounts", point);
-        items.push(json!({"key": key, "path": key, "mode": file.mode}));
+        let Access { mode, owner } = file.access;
+        // A member that is not root starts a container to change an owner, so spare it this case.
+        let is_public = owner == FileOwner::default() && mode & 0o004 != 0;
+        if !is_public {
+            draft.options.file_owners.insert(file.target.clone(), owner);
+        }
+        items.push(json!({"key": key, "path": key, "mode": mode}));
         data.insert(key, STANDARD.encode(&file.bytes));
     }
     let data = json!(data);

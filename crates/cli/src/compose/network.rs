@@ -1,21 +1,25 @@
 //! Translates names, ports and networks.
 //!
-//! A service's name is a headless Service, because a cluster IP forwards only the ports that it
-//! lists. Published ports are load balancers, which every node opens.
+//! A service's name is a cluster IP that forwards all ports, because programs such as nginx resolve
+//! it only once. Published ports are load balancers, which every node opens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
-use coracle_api::json::{entries, include, items, push, texts};
+use coracle_api::annotations::compose::{ALL_PORTS, HOST_NAMES};
+use coracle_api::json::{entries, include, items, push, text};
 use coracle_api::name::{dns_label, dns_subdomain};
 use serde_json::{Value, json};
 
 use super::key::Key;
 use super::pod::{Draft, push_below};
+use super::policy;
 
-/// Proxies that by default resolve a name only when they start.
-const RESOLVING_ONCE: [&str; 2] = ["nginx", "haproxy"];
+/// A Service must list a port. This one stands for all that the file does not declare.
+const PLACEHOLDER_PORT: u64 = 1;
+/// The pod range of a cluster's first node, unless the cluster has been given another.
+const DEFAULT_POD_NETWORK: Ipv4Addr = Ipv4Addr::new(10, 42, 0, 0);
 
 /// Who can connect to a published port. Each kind has a Service of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +66,12 @@ fn hostname(draft: &mut Draft<'_>) {
         Some(_) => key.note("has no effect: it is not a valid host name"),
         None if has_replicas || is_on_host => {}
         // Some programs, such as RabbitMQ, look for their data under the host's name.
-        None => draft.pod["hostname"] = json!(draft.name),
+        None if draft.target.plain_host_names.contains(&draft.name) => {
+            draft.pod["hostname"] = json!(draft.name)
+        }
+        // Docker's resolver answers for the host names of all its containers. Without the suffix,
+        // it would hide the service's fixed address, or lead to another project.
+        None => draft.pod["hostname"] = format!("{}-pod", draft.name).into(),
     }
 }
 
@@ -71,11 +80,16 @@ fn resolver(draft: &mut Draft<'_>) {
     for host in draft.key.get("extra_hosts").children() {
         let entry = host.text().and_then(|text| text.split_once(['=', ':']));
         let (name, address) = entry.unwrap_or_default();
-        match address.trim_matches(['[', ']']).parse() {
+        let parsed = if address == "host-gateway" {
+            draft.pin(&host, "`host-gateway`");
+            let network = draft.target.pod_network.unwrap_or(DEFAULT_POD_NETWORK);
+            Ok(IpAddr::V4(network | Ipv4Addr::new(0, 0, 0, 1)))
+        } else {
+            address.trim_matches(['[', ']']).parse()
+        };
+        match parsed {
             Ok(address) => hosts.entry(address).or_default().push(name.to_lowercase()),
-            Err(_) => host.refuse(
-                "the service may run on any machine, so give the address of the one that you mean",
-            ),
+            Err(_) => host.refuse(format!("{address:?} is not an IP address")),
         }
     }
     for (address, names) in hosts {
@@ -254,20 +268,20 @@ pub(super) fn connect(drafts: &mut [Draft<'_>]) {
     for draft in drafts.iter() {
         owners.insert(draft.name.clone(), draft.name.clone());
     }
-    for index in 0..drafts.len() {
-        let draft = &drafts[index];
-        let mut objects = vec![name_service(draft)];
-        for alias in aliases(draft) {
-            objects.extend(alias.service(draft, &mut owners));
-        }
-        objects.extend(policy(draft, drafts));
-        note_changing_addresses(draft, drafts);
-        drafts[index].supporting.extend(objects);
+    for draft in drafts {
+        let names = claim_names(draft, &mut owners);
+        let mut service = name_service(draft);
+        service["metadata"]["annotations"][HOST_NAMES] = host_names(draft, &names).into();
+        let mut objects = vec![service];
+        objects.extend(names.iter().filter_map(|name| alias_service(draft, name)));
+        objects.extend(policy::of(draft));
+        draft.supporting.extend(objects);
     }
 }
 
 pub(super) fn has_fixed_address(draft: &Draft<'_>) -> bool {
-    draft.key.raw["deploy"]["endpoint_mode"] == "vip"
+    let own = draft.key.raw;
+    own["deploy"]["endpoint_mode"] != "dnsrr" && own["network_mode"] != "host"
 }
 
 fn name_service(draft: &Draft<'_>) -> Value {
@@ -275,14 +289,19 @@ fn name_service(draft: &Draft<'_>) -> Value {
     mode.accept_if(&["vip", "dnsrr"]);
     let mut spec = json!({"type": "ClusterIP", "selector": draft.labels()});
     if has_fixed_address(draft) {
+        // An Ingress and `kubectl port-forward` need listed ports.
         for port in items(&draft.container, "ports") {
             let number = port["containerPort"].as_u64().unwrap_or_default();
-            let protocol = port["protocol"].as_str().unwrap_or_default();
-            push(&mut spec, "ports", service_port(number, number, protocol));
+            if number != PLACEHOLDER_PORT {
+                push(
+                    &mut spec,
+                    "ports",
+                    service_port(number, number, text(port, "protocol")),
+                );
+            }
         }
-        if spec.get("ports").is_none() {
-            mode.refuse("a fixed address forwards only known ports; list them in `expose`");
-        }
+        let others = json!({"name": "all", "port": PLACEHOLDER_PORT, "protocol": "TCP", "appProtocol": ALL_PORTS});
+        push(&mut spec, "ports", others);
     } else {
         spec["clusterIP"] = "None".into();
     }
@@ -327,131 +346,48 @@ fn aliases<'a>(draft: &Draft<'a>) -> Vec<Alias<'a>> {
     aliases
 }
 
-impl Alias<'_> {
-    /// `owners` has the service to which each name leads so far.
-    fn service(&self, draft: &Draft<'_>, owners: &mut BTreeMap<String, String>) -> Option<Value> {
-        let name = self.name.to_lowercase();
-        let service = &draft.name;
-        if !dns_label(&name).is_empty() {
-            let problem = format!("the cluster's DNS cannot serve the name {name}");
-            // A name with dots is usually the public one, which other servers resolve.
-            match self.client(draft).filter(|_| !name.contains('.')) {
-                Some(client) => self.key.refuse(format!(
-                    "{problem}; let {client} connect to {service} instead"
-                )),
-                None => self.key.note(format!(
-                    "{problem}; other services reach this one as {service}"
-                )),
-            }
-            return None;
+/// Returns a service's names, except for those that another one has. `owners` has the service to
+/// which each name leads so far.
+fn claim_names(draft: &Draft<'_>, owners: &mut BTreeMap<String, String>) -> BTreeSet<String> {
+    let mut names = BTreeSet::from([draft.name.clone()]);
+    for alias in aliases(draft) {
+        let name = alias.name.to_lowercase();
+        let owner = owners
+            .entry(name.clone())
+            .or_insert_with(|| draft.name.clone());
+        if *owner == draft.name {
+            names.insert(name);
+        } else {
+            alias
+                .key
+                .note(format!("the name {name} leads only to {owner}"));
         }
-        if let Some(owner) = owners.get(&name) {
-            if owner != service {
-                self.key
-                    .note(format!("the name {name} leads only to {owner}"));
-            }
-            return None;
-        }
-        owners.insert(name.clone(), service.clone());
-        let full_name = format!("{service}.{}.svc.cluster.local", draft.target.namespace);
-        let spec = json!({"type": "ExternalName", "externalName": full_name});
-        Some(draft.object("v1", "Service", &name, spec))
     }
-
-    /// Returns a service whose environment or command evidently uses this name as a host.
-    fn client<'d>(&self, draft: &Draft<'d>) -> Option<&'d String> {
-        let is_in_address = |text: &str| {
-            // What precedes an `@` is a user's name.
-            let address = text.rsplit('@').next().unwrap_or(text);
-            let host = address.rsplit("//").next().unwrap_or(address);
-            text != self.name && host.split([':', '/']).next() == Some(self.name)
-        };
-        let connects = |service: &Value| {
-            let in_environment = entries(service, "environment").any(|(variable, value)| {
-                let is_host = variable.to_uppercase().contains("HOST") && value == self.name;
-                is_host || value.as_str().is_some_and(is_in_address)
-            });
-            in_environment || texts(service, "command").any(is_in_address)
-        };
-        entries(draft.root.raw, "services")
-            .filter(|(name, _)| *name != draft.key.name)
-            .find_map(|(name, service)| connects(service).then_some(name))
-    }
+    names
 }
 
-fn note_changing_addresses(draft: &Draft<'_>, all: &[Draft<'_>]) {
-    let own = draft.key.raw;
-    let clues = json!([draft.name, own["image"], own["build"], own["volumes"]]).to_string();
-    let Some(proxy) = RESOLVING_ONCE.iter().find(|proxy| clues.contains(*proxy)) else {
-        return;
-    };
-    if all.len() > 1 && !all.iter().any(has_fixed_address) {
-        draft.key.note(format!(
-            "{proxy} resolves names only at its start, but a new pod has a new address; give the services behind it `expose` and `deploy.endpoint_mode: vip`"
-        ));
+/// Returns the value of [`HOST_NAMES`], which also has the names that the file leaves to Docker.
+fn host_names(draft: &Draft<'_>, given: &BTreeSet<String>) -> String {
+    let mut names: Vec<String> = given.iter().cloned().collect();
+    if draft.key.raw["container_name"].is_null() {
+        let project = text(draft.root.raw, "name");
+        names.push(format!("{project}-{}-1", draft.key.name).to_lowercase());
     }
+    if draft.key.raw["hostname"].is_null() {
+        names.extend(draft.pod["hostname"].as_str().map(str::to_owned));
+    }
+    names.join(",")
 }
 
-fn networks_of<'a>(draft: &Draft<'a>) -> BTreeSet<&'a str> {
-    entries(draft.key.raw, "networks")
-        .map(|(name, _)| name.as_str())
-        .collect()
-}
-
-/// Returns a NetworkPolicy if the project's networks keep anything from this service.
-fn policy(draft: &Draft<'_>, all: &[Draft<'_>]) -> Option<Value> {
-    let networks = networks_of(draft);
-    if networks.is_empty() && draft.key.raw["network_mode"] != "none" {
+/// Returns the Service through which pods outside the project know an alias, if DNS allows that.
+fn alias_service(draft: &Draft<'_>, name: &str) -> Option<Value> {
+    if name == draft.name || !dns_label(name).is_empty() {
         return None;
     }
-    let mut is_internal = true;
-    let mut is_external = false;
-    for name in &networks {
-        let network = draft.root.get("networks").get(name);
-        network.get("name").accept();
-        network.get("attachable").accept();
-        network.get("driver").accept_if(&["bridge", "overlay"]);
-        is_internal &= network.get("internal").is_true();
-        if network.get("external").is_true() {
-            network.note("services of different projects reach each other as SERVICE.PROJECT");
-            is_external = true;
-        }
-    }
-    let neighbors = all
-        .iter()
-        .filter(|other| !networks.is_disjoint(&networks_of(other)));
-    let neighbors: Vec<String> = neighbors.map(|other| other.name.clone()).collect();
-    if neighbors.len() == all.len() && !is_internal {
-        return None;
-    }
-
-    let mut spec =
-        json!({"podSelector": {"matchLabels": draft.labels()}, "policyTypes": ["Ingress"]});
-    if is_internal {
-        push(&mut spec, "policyTypes", "Egress");
-    }
-    if !neighbors.is_empty() {
-        let mut peers = vec![json!({"podSelector": draft.selector_of(&neighbors)})];
-        if is_external {
-            let others = json!({"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": [draft.target.namespace]});
-            peers.push(json!({"namespaceSelector": {"matchExpressions": [others]}}));
-        }
-        push(&mut spec, "ingress", json!({"from": peers}));
-        if is_internal {
-            push(&mut spec, "egress", json!({"to": peers}));
-        }
-    }
-    let ports = draft.key.get("ports");
-    if is_internal && ports.is_set() {
-        ports.note("other machines cannot connect, because the service has only internal networks");
-    }
-    for port in ports.children().iter().filter(|_| !is_internal) {
-        let protocol = port.get("protocol").text().unwrap_or("tcp").to_uppercase();
-        include(
-            &mut spec,
-            "ingress",
-            json!({"ports": [{"port": port.raw["target"], "protocol": protocol}]}),
-        );
-    }
-    Some(draft.object("networking.k8s.io/v1", "NetworkPolicy", &draft.name, spec))
+    let full_name = format!(
+        "{}.{}.svc.cluster.local",
+        draft.name, draft.target.namespace
+    );
+    let spec = json!({"type": "ExternalName", "externalName": full_name});
+    Some(draft.object("v1", "Service", name, spec))
 }

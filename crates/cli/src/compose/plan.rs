@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use coracle_api::json::text;
@@ -11,7 +12,7 @@ use super::images::{Image, Request};
 use super::key::{Key, Remark};
 use super::pod::Draft;
 use super::project::Project;
-use super::{SHARED_PATHS, binds, mounts, network, pod, workload};
+use super::{SHARED_PATHS, binds, devices, mounts, network, pod, pre_start, workload};
 use crate::docker::Build;
 use crate::docker::files::Source;
 
@@ -21,6 +22,12 @@ pub(crate) struct Target {
     pub(crate) namespace: String,
     /// The node on this machine, if there is one.
     pub(crate) node: Option<String>,
+    /// The first address of that node's pod range.
+    pub(crate) pod_network: Option<Ipv4Addr>,
+    /// The same for all nodes.
+    pub(crate) pod_networks: Vec<Ipv4Addr>,
+    /// The services whose pods already have the service's name as their host name, and a volume.
+    pub(crate) plain_host_names: BTreeSet<String>,
     /// The paths that the project already mounts from a machine.
     pub(crate) host_paths: BTreeSet<String>,
     /// The claims that the namespace has.
@@ -75,7 +82,7 @@ pub(crate) struct Service {
     /// A hash of the pod template.
     pub(crate) revision: String,
     pub(crate) dependencies: Vec<Dependency>,
-    /// The state from which its name resolves.
+    /// The state from which its name leads to it.
     pub(super) reachable: State,
     /// The state that `--wait` waits for.
     pub(crate) settled: State,
@@ -119,7 +126,9 @@ impl Plan {
             let mut draft = Draft::new(project, target, root.clone(), key);
             pod::translate(&mut draft);
             network::configure_pod(&mut draft);
+            devices::translate(&mut draft);
             mounts::translate(&mut draft);
+            pre_start::translate(&mut draft);
             drafts.push(draft);
         }
         mounts::keep_sharers_together(&mut drafts);

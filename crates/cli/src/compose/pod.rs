@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use coracle_api::annotations::compose::ContainerOptions;
 use coracle_api::json::{entries, push, set, texts};
 use coracle_api::name::qualified_name;
 use coracle_api::workload::pod::{SAFE_SYSCTLS, escape_references};
@@ -12,7 +13,9 @@ use super::images::{Image, Request, User};
 use super::key::Key;
 use super::plan::Target;
 use super::project::Project;
-use super::{MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL, object_name};
+use super::{
+    MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL, object_name, set_variable,
+};
 use crate::docker::Build;
 use crate::docker::files::Source;
 
@@ -36,6 +39,7 @@ pub(super) struct Draft<'a> {
     pub(super) pod: Value,
     pub(super) container: Value,
     pub(super) annotations: BTreeMap<&'a str, &'a str>,
+    pub(super) options: ContainerOptions,
     pub(super) supporting: Vec<Value>,
     pub(super) claims: BTreeMap<String, Claim>,
     pub(super) copied: Vec<PathBuf>,
@@ -72,6 +76,7 @@ impl<'a> Draft<'a> {
             pod: json!({"enableServiceLinks": false, "automountServiceAccountToken": false}),
             container: json!({"name": name}),
             annotations: BTreeMap::new(),
+            options: ContainerOptions::default(),
             supporting: Vec::new(),
             claims: BTreeMap::new(),
             copied: Vec::new(),
@@ -241,16 +246,24 @@ pub(super) fn architecture(name: &str) -> &str {
 fn process(draft: &mut Draft<'_>) {
     let Draft { key, container, .. } = draft;
     let entrypoint = key.get("entrypoint");
-    let command = key.get("command").texts();
+    let mut command = key.get("command").texts();
     // To a pod, an empty `command` means the image's entry point, so the arguments take its place.
     let is_cleared = entrypoint.is_set() && entrypoint.texts().concat().is_empty();
     if !is_cleared {
         for word in entrypoint.texts() {
             push(container, "command", escape_references(word));
         }
-    } else if command.is_empty() {
-        entrypoint.refuse("an empty entry point needs a `command`");
+    } else if let Some(image) = draft.image
+        && command.is_empty()
+    {
+        command = image.command.iter().map(String::as_str).collect();
+        if command.is_empty() {
+            entrypoint.refuse(
+                "an empty entry point needs a `command`, or an image with a `CMD` on this machine",
+            );
+        }
     }
+    draft.options.has_no_entrypoint = is_cleared;
     for word in command {
         push(
             container,
@@ -259,12 +272,9 @@ fn process(draft: &mut Draft<'_>) {
         );
     }
     for variable in key.get("environment").children() {
-        if let Some(value) = variable.text() {
-            push(
-                container,
-                "env",
-                json!({"name": variable.name, "value": escape_references(value)}),
-            );
+        match variable.text() {
+            Some(value) => set_variable(container, variable.name, value),
+            None => _ = draft.options.unset_variables.insert(variable.name.into()),
         }
     }
     set(container, "workingDir", key.get("working_dir").text());
@@ -371,10 +381,8 @@ fn user(draft: &mut Draft<'_>) {
         draft.request.user = Some(text.to_owned());
         user = draft.image.and_then(|image| image.user);
     }
-    if let Some(User { id, group }) = user {
-        let context = &mut draft.container["securityContext"];
-        context["runAsUser"] = id.into();
-        set(context, "runAsGroup", group);
+    if let Some(user) = user {
+        user.run(&mut draft.container);
     } else if draft.image.is_some() {
         draft.key.get("user").refuse(format!(
             "{text:?} is not in the image's /etc/passwd and /etc/group, or this machine lacks the image; use numbers instead"

@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api::codec::yaml::{self, Outline};
-use coracle_api::json::{entries, text};
+use coracle_api::json::{entries, items_mut, set, text};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -106,6 +106,8 @@ impl Project {
             files,
             other_name: None,
         };
+        project.settle_host_paths(&tool).await?;
+        project.read_included_secrets(&tool, &selection).await;
         project.variables = project.read_variables(&tool).await?;
         Ok(project)
     }
@@ -179,19 +181,60 @@ impl Project {
         if names.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let query = json!({"services": {"query": {"image": "none", "environment": names}}});
-        let file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
-        fs::write(&file, query.to_string()).context("cannot write a temporary file")?;
-        let selection = [
-            "--project-directory".into(),
-            self.directory()?.into(),
-            "--file".into(),
-            file.path().into(),
-        ];
-        let mut model = tool.model(&selection).await?;
-        Ok(serde_json::from_value(
-            model["services"]["query"]["environment"].take(),
-        )?)
+        let service = json!({"image": "none", "environment": names});
+        let mut service = tool.service(&self.directory()?, service).await?;
+        Ok(serde_json::from_value(service["environment"].take())?)
+    }
+
+    /// An included project has its own `.env`. Only the raw model has the secrets from there. If
+    /// that cannot be read, their variables are later reported as not set.
+    async fn read_included_secrets(&mut self, tool: &Tool, selection: &[OsString]) {
+        if entries(&self.model, "secrets").all(|(_, secret)| secret["environment"].is_null()) {
+            return;
+        }
+        let mut command = tool.command(selection);
+        command.args(["config", "--no-interpolate", "--format", "json"]);
+        let output = command
+            .output()
+            .await
+            .map(|ran| ran.stdout)
+            .unwrap_or_default();
+        let raw: Value = serde_json::from_slice(&output).unwrap_or_default();
+        for (name, secret) in entries(&raw, "secrets") {
+            if let Some(value) = secret["x-#value"].as_str()
+                && let Some(definition) = self.model["secrets"].get_mut(name)
+            {
+                definition["content"] = value.into();
+                set(definition, "environment", Value::Null);
+            }
+        }
+    }
+
+    /// Adds `create_host_path` where the model omits it: Compose 2 omits `false`, and Compose 5
+    /// omits `true`. Some builds report no version, so this asks about a mount that has `true`.
+    async fn settle_host_paths(&mut self, tool: &Tool) -> Result<()> {
+        const FLAG: &str = "create_host_path";
+        let directory = self.directory()?;
+        let services = self
+            .model
+            .get_mut("services")
+            .and_then(Value::as_object_mut);
+        let mut omitted = Vec::new();
+        for service in services.into_iter().flat_map(serde_json::Map::values_mut) {
+            let mounts = items_mut(service, "volumes").iter_mut();
+            let binds = mounts.filter_map(|mount| mount.get_mut("bind"));
+            omitted.extend(binds.filter(|bind| bind[FLAG].is_null()));
+        }
+        if omitted.is_empty() {
+            return Ok(());
+        }
+        let service = json!({"image": "none", "volumes": ["./data:/data"]});
+        let service = tool.service(&directory, service).await?;
+        let omits_true = service["volumes"][0]["bind"][FLAG].is_null();
+        for bind in omitted {
+            bind[FLAG] = omits_true.into();
+        }
+        Ok(())
     }
 
     /// Returns `FILE:LINE` for a path such as `services.db.volumes[0]`. A key that comes from an
@@ -282,6 +325,20 @@ impl Tool {
         // The output is itself a Compose file, so it has every dollar sign doubled.
         let text = String::from_utf8_lossy(&ran.stdout).replace("$$", "$");
         serde_json::from_str(&text).context("Docker Compose printed no JSON; upgrade it")
+    }
+
+    /// Returns the model of a made-up service in a project's directory.
+    async fn service(&self, directory: &Path, service: Value) -> Result<Value> {
+        let query = json!({"name": "query", "services": {"query": service}});
+        let file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
+        fs::write(&file, query.to_string()).context("cannot write a temporary file")?;
+        let selection = [
+            "--project-directory".into(),
+            directory.into(),
+            "--file".into(),
+            file.path().into(),
+        ];
+        Ok(self.model(&selection).await?["services"]["query"].take())
     }
 
     async fn all_services(&self, selection: &[OsString]) -> Option<BTreeSet<String>> {

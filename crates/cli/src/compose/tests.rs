@@ -146,23 +146,21 @@ fn a_port_on_the_loopback_address_is_closed_to_other_machines() {
 }
 
 #[test]
-fn a_name_that_dns_cannot_serve_is_refused_only_if_it_is_used_as_a_host() {
-    let model =
-        |variable: &str| format!("services: {{my_db: {{}}, web: {{environment: {{{variable}}}}}}}");
-    for variable in [
-        "DB_HOST: my_db",
-        "URL: 'pg://me:pw@my_db/x'",
-        "ADDRESS: 'my_db:1'",
-    ] {
-        assert!(
-            Home::new()
-                .refusals(&model(variable))
-                .contains("let web connect to my-db")
-        );
-    }
-    for variable in ["DB_NAME: my_db", "URL: 'pg://my_db:pw@my-db/my_db'"] {
-        Home::new().translate(&model(variable)).unwrap();
-    }
+fn a_service_has_a_fixed_address_unless_it_asks_for_those_of_its_pods() {
+    let fixed = Home::new().web("");
+    assert!(spec(&fixed, "Service", "web")["clusterIP"].is_null());
+    let direct = Home::new().web("deploy: {endpoint_mode: dnsrr}");
+    assert_eq!(spec(&direct, "Service", "web")["clusterIP"], "None");
+}
+
+#[test]
+fn a_step_before_the_start_is_refused_if_several_pods_would_run_it() {
+    let model = "services: {web: {scale: 2, pre_start: [{command: [migrate]}]}}";
+    assert!(
+        Home::new()
+            .refusals(model)
+            .contains("each pod would run this step")
+    );
 }
 
 #[test]
@@ -187,13 +185,14 @@ services:
   api: {networks: {front: null, back: null}}
   db: {networks: {back: null}}";
     let plan = Home::new().translate(model).unwrap();
-    assert!(spec(&plan, "NetworkPolicy", "api").is_null());
     let policy = spec(&plan, "NetworkPolicy", "db");
     let peers = &policy["ingress"][0]["from"];
-    assert_eq!(
-        peers[0]["podSelector"]["matchExpressions"][0]["values"],
-        json!(["api", "db"])
-    );
+    let label = "network.coracle.dev/shop_back";
+    let members = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {label: "true"}}});
+    assert_eq!(*peers, json!([members]));
+    let is_member =
+        |name| spec(&plan, "Deployment", name)["template"]["metadata"]["labels"][label] == "true";
+    assert_eq!(["web", "api", "db"].map(is_member), [false, true, true]);
     assert_eq!(policy["egress"], json!([{"to": peers}]));
 }
 
@@ -315,6 +314,8 @@ fn the_image_supplies_the_user_the_health_check_and_the_files_of_a_volume() {
     let image = Image {
         pinned: None,
         recorded: None,
+        command: Vec::new(),
+        of_steps: [].into(),
         volumes: Vec::new(),
         user: User::resolve("www:staff", "www:x:33:33::/:", "staff:x:50:"),
         health_check: json!({"Test": ["CMD-SHELL", "check"], "Interval": 7_000_000_000_u64}),

@@ -1,12 +1,13 @@
 //! Translates `restart`, `deploy` and `depends_on`, and wraps a service's pod in its workload.
 
+use coracle_api::annotations::compose::{CONTAINER_OPTIONS, ContainerOptions};
 use coracle_api::json::set;
 use serde_json::{Value, json};
 
 use super::key::Key;
 use super::plan::{Dependency, Service, State};
 use super::pod::{Draft, architecture};
-use super::{NODE_LABEL, REVISION_LABEL, network, object_name};
+use super::{NODE_LABEL, REVISION_LABEL, network, object_name, policy};
 use crate::manifest::fingerprint;
 
 /// Compose's default `stop_grace_period`.
@@ -50,6 +51,13 @@ pub(super) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
     let mut template = json!({"metadata": {"labels": draft.labels()}, "spec": draft.pod});
     if !draft.annotations.is_empty() {
         template["metadata"]["annotations"] = json!(draft.annotations);
+    }
+    if draft.options != ContainerOptions::default() {
+        template["metadata"]["annotations"][CONTAINER_OPTIONS] =
+            json!(draft.options).to_string().into();
+    }
+    for label in policy::network_labels(&draft) {
+        template["metadata"]["labels"][label] = "true".into();
     }
 
     let mut hashed = template.to_string();

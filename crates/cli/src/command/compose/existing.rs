@@ -1,10 +1,12 @@
 //! Compares a Compose project's plan with what the cluster already has.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use anyhow::{Result, bail, ensure};
+use coracle_api::annotations::scale_to_zero::STOPPED_REPLICAS;
 use coracle_api::json::{items, items_mut, text};
-use coracle_api::typed::{AnyObject, Job, PodSpec, Service, ServicePort};
+use coracle_api::typed::{AnyObject, Job, Node, PodSpec, Service, ServicePort};
 use serde_json::Value;
 
 use super::Stack;
@@ -12,12 +14,12 @@ use crate::command::object::{Object, collection};
 use crate::compose::plan::Plan;
 use crate::compose::project::Project;
 use crate::compose::{
-    MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL, host_paths, pod_of,
+    MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL, WORKLOADS, host_paths,
+    pod_of, volume_name,
 };
 use crate::connection::Connection;
 
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
-const WORKLOADS: [&str; 3] = ["Deployment", "DaemonSet", "Job"];
 const OTHER_KINDS: [&str; 4] = [CLAIM, "Secret", "Service", "NetworkPolicy"];
 
 /// The objects in a project's namespace, whoever has created them.
@@ -86,6 +88,44 @@ impl<'a> Existing<'a> {
         claims.map(|claim| name_of(claim).to_owned()).collect()
     }
 
+    /// Returns the services that may have stored data under a host name that equals their own name.
+    pub(super) fn plain_host_names(&self) -> BTreeSet<String> {
+        let is_plain = |workload: &&Value| {
+            let pod = pod_of(workload);
+            let keeps_files =
+                |volume: &Value| volume["secret"].is_null() && volume["emptyDir"].is_null();
+            pod["hostname"] == service_of(workload) && items(pod, "volumes").iter().any(keeps_files)
+        };
+        self.own()
+            .filter(is_plain)
+            .map(service_of)
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// Whether someone has scaled a workload to zero that the plan wants to run. One that a
+    /// connection wakes up does not count.
+    pub(super) fn is_stopped(&self, planned: &Value) -> bool {
+        self.find(planned).is_some_and(|found| {
+            let is_idle = AnyObject(found)
+                .metadata()
+                .annotations()
+                .get(STOPPED_REPLICAS)
+                .is_some();
+            found["spec"]["replicas"] == 0 && planned["spec"]["replicas"] != 0 && !is_idle
+        })
+    }
+
+    pub(super) fn has_completed(&self, planned: &Value) -> bool {
+        self.find(planned).is_some_and(|found| {
+            Job(found)
+                .status()
+                .conditions()
+                .of_type("Complete")
+                .is_true()
+        })
+    }
+
     /// Returns the names of the claims that a plan does not mount.
     pub(super) fn claims_outside(&self, plan: &Plan) -> impl Iterator<Item = &str> {
         let claims = self.objects.iter().filter(|object| object["kind"] == CLAIM);
@@ -97,10 +137,12 @@ impl<'a> Existing<'a> {
     /// Fails if the plan would take over others' objects, or separate a service from its data.
     pub(super) fn check(&self, plan: &Plan) -> Result<()> {
         // A claim that belongs to no project was prepared for this one.
-        let claims = plan
-            .permanent
-            .iter()
-            .filter_map(|planned| self.find(planned));
+        let claims = plan.permanent.iter().filter_map(|planned| {
+            let found = self.find(planned)?;
+            let is_shared =
+                volume_name(found).is_some() && volume_name(found) == volume_name(planned);
+            (!is_shared).then_some(found)
+        });
         let claims = claims.filter(|claim| label(claim, MANAGER_LABEL) == MANAGER);
         for found in plan
             .objects()
@@ -211,6 +253,20 @@ pub(super) async fn node_on_this_machine(connection: &Connection) -> Option<Valu
     let here = items(&nodes, "items").iter().filter(is_here);
     let node = here.min_by_key(|node| !name_of(node).eq_ignore_ascii_case(&names.host))?;
     Some(node.clone())
+}
+
+/// Returns the first address of a node's pod range.
+pub(super) fn pod_network(node: &Value) -> Option<Ipv4Addr> {
+    Node(node).spec().pod_cidr().split('/').next()?.parse().ok()
+}
+
+/// Returns the [`pod_network`] of every node, or none to a user who may not list nodes.
+pub(super) async fn pod_networks(connection: &Connection) -> Vec<Ipv4Addr> {
+    let nodes = connection.get("/api/v1/nodes").await.unwrap_or_default();
+    items(&nodes, "items")
+        .iter()
+        .filter_map(pod_network)
+        .collect()
 }
 
 pub(super) fn belongs_to(object: &Value, project: &Project) -> bool {

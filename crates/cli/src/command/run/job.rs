@@ -34,7 +34,7 @@ pub(super) async fn run(
             note(&warning);
         }
     }
-    let name = match create(connection, workload, objects).await {
+    let name = match create(connection, namespace, &workload.name, objects).await {
         Ok(name) => name,
         Err(error) => {
             if program.is_some() {
@@ -43,9 +43,30 @@ pub(super) async fn run(
             return Err(error);
         }
     };
+    let imported = program.map(|program| Imported {
+        program,
+        repository: workload.repository(),
+    });
+    finish(connection, namespace, &name, imported).await
+}
+
+/// A program that was imported for one run.
+pub(super) struct Imported<'a> {
+    program: &'a Program,
+    repository: String,
+}
+
+/// Prints the log of a Job, deletes it, and fails with its exit code unless that is 0.
+pub(super) async fn finish(
+    connection: &Connection,
+    namespace: &str,
+    name: &str,
+    imported: Option<Imported<'_>>,
+) -> Result<()> {
+    let program = imported.as_ref().map(|imported| imported.program);
     let selector = encode(&format!("batch.kubernetes.io/job-name={name}"));
     let pods = format!("{}?labelSelector={selector}", collection("Pod", namespace)?);
-    let job = Object::new("Job", namespace, &name)?;
+    let job = Object::new("Job", namespace, name)?;
     // A hangup must not delete the Job, because listening for it would override `nohup`.
     let outcome = tokio::select! {
         outcome = follow(connection, namespace, &job, &pods, program) => outcome,
@@ -54,15 +75,13 @@ pub(super) async fn run(
 
     // By default, a Job's pods would stay.
     let deletion = format!("{}?propagationPolicy=Background", job.path());
-    match connection
+    let deleted = connection
         .json(Method::DELETE, &deletion, JSON, &Value::Null)
-        .await
-    {
-        Err(error) => note(&format!("Cannot delete {job}: {error}")),
-        Ok(_) if program.is_some() => {
-            images::remove_after_deletion(connection, &workload.repository(), &[pods]).await;
-        }
-        Ok(_) => {}
+        .await;
+    if let Err(error) = deleted {
+        note(&format!("Cannot delete {job}: {error}"));
+    } else if let Some(imported) = imported {
+        images::remove_after_deletion(connection, &imported.repository, &[pods]).await;
     }
     match outcome? {
         0 => Ok(()),
@@ -74,20 +93,21 @@ pub(super) async fn run(
 }
 
 /// Creates the objects, and returns the Job's name. Each run has its own, so that runs can overlap.
-async fn create(
+pub(super) async fn create(
     connection: &Connection,
-    workload: &Workload<'_>,
+    namespace: &str,
+    prefix: &str,
     objects: Vec<Value>,
 ) -> Result<String> {
     let mut created = Value::Null;
     for mut object in objects {
         let kind = object["kind"].as_str().unwrap_or_default();
-        let path = collection(kind, workload.namespace)?;
+        let path = collection(kind, namespace)?;
         if kind == "Job" {
             if let Some(metadata) = object["metadata"].as_object_mut() {
                 metadata.remove("name");
             }
-            object["metadata"]["generateName"] = format!("{}-", workload.name).into();
+            object["metadata"]["generateName"] = format!("{prefix}-").into();
         }
         (_, created) = connection.json(Method::POST, &path, JSON, &object).await?;
     }

@@ -14,7 +14,7 @@ const REVISION_HISTORY_LIMIT: u32 = 2;
 /// The size that a new claim requests without `--volume-size`.
 const VOLUME_SIZE: &str = "1Gi";
 /// How long a finished Job stays, in seconds, if the command was killed before it could delete it.
-const JOB_TTL_SECONDS: u32 = 3600;
+pub(super) const JOB_TTL_SECONDS: u32 = 3600;
 
 impl Workload<'_> {
     /// Returns the objects that serve an image.
