@@ -117,7 +117,7 @@ fn only_a_command_changes_the_version_behind_a_tag() {
             "/spec/template/spec/containers/0/image",
         )
     };
-    let wiki = json!({"image": name, "deploy": {"update_config": {"order": "stop-first"}}});
+    let wiki = json!({"image": name});
     cluster.write(
         "compose.yaml",
         &json!({"name": "default", "services": {"wiki": wiki}}).to_string(),
@@ -133,6 +133,8 @@ fn only_a_command_changes_the_version_behind_a_tag() {
     assert_eq!(image_of("wiki"), first);
     docker.run(&["pull", &name]).ok();
     coracle(&cluster, APPLY).ok();
+    let ready = cluster.fields("pods", "/status/containerStatuses/0/ready");
+    assert_ne!(ready, ["true", "true"], "the old version still serves");
     until_rows_are(&cluster, "2");
     coracle(&cluster, &format!("run {name} --name second --no-service")).ok();
     assert_eq!(image_of("second"), image_of("wiki"));

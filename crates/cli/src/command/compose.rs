@@ -22,7 +22,7 @@ use coracle_api::typed::{self, ControllerRevision, Node, Pod, PodSpec, Workload}
 use serde_json::{Value, json};
 
 use self::existing::{CLAIM, Existing, is_workload, name_of, service_of};
-use super::object::collection;
+use super::object::{collection, is_terminating};
 use super::run::images::{Program, remove_unused};
 use super::{image, unmounted, up};
 use crate::compose::plan::{Plan, Service, State, Target};
@@ -255,6 +255,7 @@ impl<'a> Stack<'a> {
             for service in &plan.services {
                 self.await_state(service, service.settled).await?;
             }
+            self.until_replaced().await?;
         }
         let workloads: Vec<&str> = plan.services.iter().map(|service| &*service.name).collect();
         unmounted::warn(self.connection, &self.namespace, &workloads).await;
@@ -376,6 +377,16 @@ impl<'a> Stack<'a> {
             stopped.with_context(|| format!("the pods of {service} are still stopping"))?;
         }
         Ok(())
+    }
+
+    /// Waits until no replaced pod serves. It would get the requests if its successor crashed.
+    async fn until_replaced(&self) -> Result<()> {
+        let still_serves = |pod: &Value| is_terminating(pod) && Pod(pod).is_ready();
+        self.until_pods(self.wait.unwrap_or(WAIT), |pods| {
+            !pods.iter().any(still_serves)
+        })
+        .await
+        .context("the replaced pods are still stopping")
     }
 
     async fn until_pods(
