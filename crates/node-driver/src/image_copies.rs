@@ -432,6 +432,8 @@ impl ImageReplicator {
     async fn request_offers(&self, name: &str) {
         let mut nodes = trusted_nodes(&self.link.replica.view(), &self.link.node);
         nodes.retain(|(node, runtimes)| runtimes.runs_containers() && self.link.remote.has(node));
+        // A claim's failover may be faster than the change of its old node's status.
+        nodes.retain(|(node, _)| !self.link.remote.is_unresponsive(node));
         let offer = |(node, _): &(String, _)| {
             let image = TransferParameters {
                 node: node.clone(),

@@ -36,7 +36,7 @@ use super::check;
 use super::error::{PluginError, PluginErrorKind};
 use super::locks::Locks;
 use super::name::PluginName;
-use super::objects::{Objects, Obsolete, REMOVING_LABEL, is_being_removed, is_part_of};
+use super::objects::{is_on_lost_node, Objects, Obsolete, REMOVING_LABEL, is_being_removed, is_part_of};
 use super::rollout::{Outcome, Rollout};
 use super::spec::{Settings, Version, image_of, set_inputs};
 use super::status::PluginStatus;
@@ -370,12 +370,12 @@ impl Lifecycle {
         Ok(objects.obsoleted_by(Some(&restored)))
     }
 
-    /// Waits for obsolete objects to disappear, but not indefinitely.
+    /// Waits for obsolete objects to disappear, but not indefinitely, and not for pods on a lost node.
     async fn drain(&self, obsolete: &Obsolete) -> ClusterResult<()> {
         let timeout = obsolete.grace.saturating_add(DRAIN_SLACK);
         let gone = self.api.until(timeout, |_, view| {
             let mut uids = obsolete.uids.iter();
-            uids.all(|uid| view.by_uid(uid).is_none()).then_some(())
+            uids.all(|uid| view.by_uid(uid).is_none_or(|object| is_on_lost_node(view, object))).then_some(())
         });
         gone.await.map(drop)
     }

@@ -12,7 +12,7 @@ use coracle_api::typed::{Event, Node, Pod, Workload, seconds};
 use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::workload::plain_template;
 use coracle_api::workload::taint::Taint;
-use coracle_api::{Object, Revision, Uid};
+use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_store::View;
 use serde_json::Value;
 
@@ -229,6 +229,13 @@ impl Objects {
         }
         self.find_fault(|pod| obstacle(pod, view))
     }
+}
+
+/// Returns whether an object is a pod whose node has stopped responding. It gets no more calls, and
+/// remains until the node returns.
+pub(super) fn is_on_lost_node(view: &View, object: &Object) -> bool {
+    let node = ObjectKey::new(NODES, "", object.attribute("spec.nodeName"));
+    view.typed::<Value>(&node).is_some_and(|node| Node(&node).ready().status() == "Unknown")
 }
 
 /// Describes why a pod is waiting, unless it is only starting.
