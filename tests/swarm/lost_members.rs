@@ -85,6 +85,21 @@ fn a_sole_voter_that_wakes_up_evicts_nobody() {
 }
 
 #[test]
+fn a_sole_voter_that_loses_a_learner_and_a_worker_at_once_evicts_nobody() {
+    let mut c = machines(1, 1);
+    let learner = c.join_machine(Wants::Auto);
+    c.run_for(secs(5));
+    c.apply("deployment/web replicas=6");
+    c.run_until_within(mins(1), |c| ready_pods(c) == 6);
+    let before = staying(&c);
+    let voter = c.who(Who::Leader);
+    c.cut_machines(voter, learner);
+    c.cut_machines(voter, c.worker_ids()[0]);
+    c.run_for(mins(2));
+    assert_eq!(staying(&c), before);
+}
+
+#[test]
 fn the_only_node_that_a_leader_still_hears_gets_no_pods_even_if_the_others_return_one_by_one() {
     let mut c = on_the_first_node("deployment/web replicas=1 image=v1");
     let before = staying(&c);

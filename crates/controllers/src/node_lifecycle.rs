@@ -311,12 +311,15 @@ impl NodeLifecycleController {
                 context.now.mono.saturating_since(*last)
             })
         };
-        if self.fast.keys().any(|node| silence(node) <= LATE) {
-            return short;
+        let heard = self.fast.keys().filter(|node| silence(node) <= LATE);
+        match heard.take(2).count() {
+            // The leader's own machine is probably overloaded, so wait for another period.
+            0 => settings.node_grace().min(silence(name) + short),
+            // The leader may be cut off. Its peers must then be lost together, or a worker would
+            // get the pods of a full member.
+            1 => self.fast.values().copied().max().unwrap_or(short),
+            _ => short,
         }
-        // All members are silent, so the leader's own machine is probably overloaded. Wait for
-        // another period.
-        settings.node_grace().min(silence(name) + short)
     }
 
     /// Returns when the grace period of an unchanged, healthy node expires, unless it already has.
