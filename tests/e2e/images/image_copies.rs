@@ -5,7 +5,8 @@ use std::fs;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Cluster, Docker, Engine, Guest, Options, PASSWORD, Registry, USER, eventually, machines, unique,
+    Cluster, Docker, Engine, Guest, Hosts, Options, PASSWORD, Registry, USER, eventually, machines,
+    unique,
 };
 use crate::tests;
 
@@ -17,7 +18,7 @@ tests! {
     a_built_image_reaches_the_other_engine_and_a_backup: [Docker, OwnDocker, Members(3)],
     a_worker_runs_a_built_image_and_cannot_replace_it: [Docker, OwnDocker, Members(2)],
     replicas_of_a_container_image_leave_the_node_without_docker: [Docker, Registry, Members(2)],
-    a_failover_needs_no_registry_even_after_docker_was_pruned: [Docker, OwnDocker, Registry, Members(3)],
+    a_failover_needs_no_registry_even_after_docker_was_pruned: [Docker, OwnDocker, Namespaces, Registry, Members(3)],
 }
 
 /// An image name whose registry does not respond.
@@ -375,7 +376,13 @@ fn replicas_of_a_container_image_leave_the_node_without_docker() {
 }
 
 fn a_failover_needs_no_registry_even_after_docker_was_pruned() {
-    let engines = [Engine::new(None), Engine::new(None)];
+    // Both Engines must reach the registry on their loopback address.
+    let hosts = Hosts::new(1);
+    hosts.inside(0, || fail_over_without_registry(hosts.name(0)));
+}
+
+fn fail_over_without_registry(namespace: &str) {
+    let engines = [Engine::new(Some(namespace)), Engine::new(Some(namespace))];
     let one = Docker::at(&engines[0].host());
     let two = Docker::without_image(&engines[1].host());
     let registry = Registry::private();

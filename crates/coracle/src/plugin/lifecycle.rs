@@ -36,7 +36,9 @@ use super::check;
 use super::error::{PluginError, PluginErrorKind};
 use super::locks::Locks;
 use super::name::PluginName;
-use super::objects::{is_on_lost_node, Objects, Obsolete, REMOVING_LABEL, is_being_removed, is_part_of};
+use super::objects::{
+    Objects, Obsolete, REMOVING_LABEL, is_being_removed, is_on_lost_node, is_part_of,
+};
 use super::rollout::{Outcome, Rollout};
 use super::spec::{Settings, Version, image_of, set_inputs};
 use super::status::PluginStatus;
@@ -375,7 +377,11 @@ impl Lifecycle {
         let timeout = obsolete.grace.saturating_add(DRAIN_SLACK);
         let gone = self.api.until(timeout, |_, view| {
             let mut uids = obsolete.uids.iter();
-            uids.all(|uid| view.by_uid(uid).is_none_or(|object| is_on_lost_node(view, object))).then_some(())
+            uids.all(|uid| {
+                view.by_uid(uid)
+                    .is_none_or(|object| is_on_lost_node(view, object))
+            })
+            .then_some(())
         });
         gone.await.map(drop)
     }

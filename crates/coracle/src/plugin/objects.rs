@@ -235,7 +235,8 @@ impl Objects {
 /// remains until the node returns.
 pub(super) fn is_on_lost_node(view: &View, object: &Object) -> bool {
     let node = ObjectKey::new(NODES, "", object.attribute("spec.nodeName"));
-    view.typed::<Value>(&node).is_some_and(|node| Node(&node).ready().status() == "Unknown")
+    view.typed::<Value>(&node)
+        .is_some_and(|node| Node(&node).ready().status() == "Unknown")
 }
 
 /// Describes why a pod is waiting, unless it is only starting.
