@@ -142,6 +142,8 @@ pub(crate) struct NodeReport {
     runtimes: BTreeMap<RuntimeKind, Result<String, RuntimeError>>,
     /// Whether containers can mount replicated volumes, if the runtime has said so.
     fuse: Option<Result<(), RuntimeError>>,
+    /// Whether `runtimes` or `fuse` has changed since the status was last sent.
+    has_runtime_news: bool,
     /// Whether the Node still reports failing containers, although it now runs without an Engine.
     has_obsolete_failure: bool,
     /// The patch that aligns `allocatable` with `capacity` for extended resources that clients
@@ -186,6 +188,7 @@ impl Default for NodeReport {
             acknowledged: None,
             pressure: BTreeMap::new(),
             fuse: None,
+            has_runtime_news: false,
             has_obsolete_failure: false,
             in_flight: None,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
@@ -253,6 +256,7 @@ impl NodeReport {
         if before.as_ref() == Some(&result) {
             return;
         }
+        self.has_runtime_news = true;
         self.acknowledged = None;
         match result {
             Err(error) => {
@@ -285,6 +289,7 @@ impl NodeReport {
             info.features.insert(RuntimeFeature::ReplicatedVolumes);
         }
         self.fuse = Some(result);
+        self.has_runtime_news = true;
         self.acknowledged = None;
     }
 
@@ -494,6 +499,7 @@ impl NodeReport {
                 status[field] = self.unstated.get(field).cloned().unwrap_or(json!({}));
             }
         }
+        self.has_runtime_news = false;
         self.patch_status(&status, Sent::Status { ready }, context);
         self.report_transitions(ready, context);
     }
@@ -666,6 +672,9 @@ impl NodeReport {
                     self.acknowledged = Some(ready);
                     self.observe(&node, context);
                     self.wait_if_undone(context.now.mono);
+                }
+                if self.has_runtime_news {
+                    self.acknowledged = None;
                 }
             }
             (_, code) => {

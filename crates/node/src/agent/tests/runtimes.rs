@@ -1,7 +1,7 @@
 //! Which of a node's runtimes runs a pod, and the effect on its sandbox.
 
 use coracle_api::resources::RUNTIME_CLASSES;
-use coracle_runtime::RuntimeKind;
+use coracle_runtime::{RuntimeError, RuntimeEvent, RuntimeKind};
 use expect_test::expect;
 use serde_json::{Value, json};
 
@@ -191,4 +191,16 @@ fn a_linux_container_is_rejected_in_a_pod_that_restricts_its_hosts() {
             .contains("restricts only WebAssembly"),
         "{waiting}"
     );
+}
+
+#[test]
+fn a_runtimes_report_is_published_even_if_it_arrives_during_a_status_update() {
+    let mut h = Harness::with_containers();
+    h.run_until_idle();
+    for result in [Err(RuntimeError::new("no FUSE")), Ok(())] {
+        h.step(crate::Input::Runtime(RuntimeEvent::Fuse(result)));
+    }
+    h.run_until_idle();
+    let features = h.node_status()["declaredFeatures"].to_string();
+    assert!(features.contains("CoracleFuseVolumes"), "{features}");
 }
