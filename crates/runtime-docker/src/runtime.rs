@@ -184,6 +184,8 @@ impl DockerRuntime {
         if ids.is_empty() && !had_pins {
             return Ok(());
         }
+        // The node keeps these images to take over their pods, so it must know whether it can.
+        self.shared.check.begin();
         let shared = Arc::clone(&self.shared);
         // The task outlives its caller, so that a shutdown can wait for a half-made pin.
         let pinning = coracle_os::task::spawn(async move {

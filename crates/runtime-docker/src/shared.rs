@@ -214,10 +214,6 @@ impl Shared {
     }
 
     pub(crate) fn emit(&self, event: RuntimeEvent) {
-        // A node that has an image may have to take over its pods, and should know whether it can.
-        if matches!(event, RuntimeEvent::ImageReady { result: Ok(_), .. }) {
-            self.check.begin();
-        }
         self.host.event(event);
     }
 

@@ -211,8 +211,9 @@ impl Reader {
                 self.failures = 0;
                 let cursor = &mut self.cursors[output as usize];
                 // The `local` driver of Engine 20.10 drops the newline from the last chunk of a
-                // long line.
-                let is_last = !self.tty && cursor.in_line && text.len() < terminal::CHUNK_BYTES;
+                // long line. Podman's chunks have any length.
+                let is_local = !self.tty && !shared.engine.is_podman();
+                let is_last = is_local && cursor.in_line && text.len() < terminal::CHUNK_BYTES;
                 let mended = (is_last && !text.ends_with(b"\n")).then(|| [text, b"\n"].concat());
                 let text = mended.as_deref().unwrap_or(text);
                 cursor.advance(at, text);
