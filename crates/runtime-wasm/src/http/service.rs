@@ -337,6 +337,7 @@ impl Service {
         builder
             .half_close(true)
             .max_buf_size(HEAD_BYTES_MAX)
+            .max_header_size(HEAD_BYTES_MAX)
             // hyper takes the date from the machine's clock, which virtual time must not reveal.
             .auto_date_header(!is_inline())
             .timer(TokioTimer::new())
