@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::harness::{Client, Cluster, Connections, Load, machines};
+use crate::harness::{Client, Cluster, Connections, Load, eventually, machines};
 use crate::tests;
 
 tests! {
@@ -38,6 +38,14 @@ spec:
 
 fn cordon(cluster: &Cluster, node: &str, is_cordoned: bool) {
     cluster.patch(node, json!({"spec": {"unschedulable": is_cordoned}}));
+    eventually("the taint follows", || {
+        let taints = cluster.read(node).json()["spec"]["taints"].take();
+        if taints.is_array() == is_cordoned {
+            Ok(())
+        } else {
+            Err(taints)
+        }
+    });
 }
 
 fn one_replica_answers_every_request_while_two_machines_stop_in_turn() {
@@ -61,7 +69,8 @@ fn one_replica_answers_every_request_while_two_machines_stop_in_turn() {
 
     cordon(&c, "node/b", false);
     let down = a.coracle(&["down"]);
-    assert_eq!(c.fields("pods?labelSelector=app", "/spec/nodeName"), ["b"]);
+    let nodes = c.fields("pods?labelSelector=app", "/spec/nodeName");
+    assert_eq!(nodes, ["b"], "{down:?}");
     for line in [
         "a: moving default/web",
         "warning: a: cannot move default/bare",

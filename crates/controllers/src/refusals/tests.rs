@@ -94,14 +94,14 @@ fn scenarios() -> Vec<(&'static str, String)> {
         ("handover-controller", format!(r#"node/a {MEMBER} status.conditions=[{{"type":"Ready","status":"True","reason":"NodeStopping"}}] spec.taints=[{{"key":"node.kubernetes.io/unschedulable","effect":"NoSchedule"}}]
             node/b {MEMBER} Ready=True
             rs/web replicas=2
-            pod/p owner=rs/web nodeName=a ready=true
-            pod/q owner=rs/web nodeName=a"#)),
+            pod/p owner=rs/web node=a ready=true
+            pod/q owner=rs/web node=a"#)),
         ("rebalance-controller", format!("node/a {MEMBER} Ready=True spec.unschedulable=true
             node/b {MEMBER} Ready=True
             node/c {MEMBER} Ready=True
             rs/web replicas=2
-            pod/p owner=rs/web nodeName=a ready=true
-            pod/q owner=rs/web nodeName=a ready=true")),
+            pod/p owner=rs/web node=a ready=true
+            pod/q owner=rs/web node=a ready=true")),
     ]
 }
 
