@@ -41,6 +41,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::typed::Container;
+use coracle_api::workload::pod::{FUEL, FUEL_PER_SECOND};
 use coracle_base::Collect as _;
 use serde_json::Value;
 
@@ -305,18 +306,12 @@ const CONTAINER_RULES: &[Rule] = &[
         RuntimeFeature::StopSignals,
         "its containers do not receive signals",
     ),
-    rule(
-        "resources.limits.coracle.dev/fuel",
-        is_set,
-        RuntimeFeature::Fuel,
-        NO_FUEL,
-    ),
-    rule(
-        "resources.limits.coracle.dev/fuel-per-second",
-        is_set,
-        RuntimeFeature::Fuel,
-        NO_FUEL,
-    ),
+];
+
+/// The rules for a container's `resources.limits`.
+const LIMIT_RULES: &[Rule] = &[
+    rule(FUEL, is_set, RuntimeFeature::Fuel, NO_FUEL),
+    rule(FUEL_PER_SECOND, is_set, RuntimeFeature::Fuel, NO_FUEL),
 ];
 
 const fn rule(
@@ -351,12 +346,10 @@ pub(crate) fn check(
         .enumerate()
         .filter(|(_, found)| Container(found).name() == container)
     {
-        check_rules(
-            found,
-            CONTAINER_RULES,
-            &format!("spec.{list}[{index}]"),
-            features,
-        )?;
+        let at = format!("spec.{list}[{index}]");
+        check_rules(found, CONTAINER_RULES, &at, features)?;
+        let limits = &found["resources"]["limits"];
+        check_rules(limits, LIMIT_RULES, &format!("{at}.resources.limits"), features)?;
     }
     Ok(())
 }
@@ -459,7 +452,6 @@ fn is_capability(value: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use coracle_api::workload::pod::{FUEL, FUEL_PER_SECOND};
     use serde_json::json;
 
     use super::*;
