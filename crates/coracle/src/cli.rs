@@ -107,7 +107,7 @@ pub fn advice_for_removed(cluster: &Cluster) -> String {
 /// Stops and starts members at the request of clients (`coracle members stop`). Never returns.
 /// Without this task, the cluster rejects such requests.
 pub async fn handle_member_commands(cluster: &Cluster) {
-    cluster.handle_member_commands().await;
+    cluster.members.handle_commands().await;
 }
 
 /// Builder options that only the binary uses.

@@ -23,7 +23,6 @@ use coracle_api::{Request, Response};
 use coracle_base::Timestamp;
 use coracle_engine::Input;
 use coracle_member::member_set::MemberSet;
-use coracle_member_handle::supervisor::MemberCommand;
 use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
 use tokio::sync::OnceCell;
@@ -441,24 +440,6 @@ impl Cluster {
         self.members.process.shutdown.cancelled().await;
     }
 
-    /// Stops and starts members at the request of clients (`coracle members stop`). Never returns.
-    /// The cluster rejects such requests unless a task is running this function.
-    pub(crate) async fn handle_member_commands(&self) {
-        let mut orders = self.members.process.orders.1.lock().await;
-        while let Some(order) = orders.recv().await {
-            let (id, done) = match order {
-                MemberCommand::Stop(id, reply) => {
-                    self.members.stop_for_client(id, reply).await;
-                    (id, Ok(()))
-                }
-                MemberCommand::Start(id) => (id, self.member(id.0).start().await),
-            };
-            if let Err(error) = done {
-                tracing::error!(member = id.0, %error, "cannot start a member");
-            }
-        }
-    }
-
     /// Stops the nodes and the API server, and waits until everything is written. With a data
     /// directory, the next start resumes from the complete state.
     ///
@@ -741,10 +722,6 @@ impl ClusterMember<'_> {
     /// Fails if the member is already running, its address is in use, its data is unusable, or it
     /// finds no leader in time. Also fails once the cluster has stopped.
     pub async fn start(&self) -> ClusterResult<()> {
-        let members = &self.cluster.members;
-        if members.process.shutdown.is_cancelled() {
-            return Err(members.why_stopped());
-        }
-        members.restart(self.id).await
+        self.cluster.members.start(self.id).await
     }
 }

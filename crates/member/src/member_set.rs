@@ -26,6 +26,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 pub use self::connector::{Connector, TestListener};
+use coracle_member_handle::supervisor::MemberCommand;
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_node_driver::node::NodeMessage;
 use coracle_peers::presence;
@@ -417,8 +418,31 @@ impl MemberSet {
         check_saved(&problems.await.unwrap_or_default())
     }
 
+    /// Restarts a member, unless the whole cluster has stopped.
+    pub async fn start(&self, id: MemberId) -> ClusterResult<()> {
+        if self.process.shutdown.is_cancelled() {
+            return Err(self.why_stopped());
+        }
+        self.restart(id).await
+    }
+
+    /// Stops and starts members at the request of clients. Never returns.
+    pub async fn handle_commands(&self) {
+        let mut orders = self.process.orders.1.lock().await;
+        while let Some(order) = orders.recv().await {
+            match order {
+                MemberCommand::Stop(id, reply) => self.stop_for_client(id, reply).await,
+                MemberCommand::Start(id) => {
+                    if let Err(error) = self.start(id).await {
+                        tracing::error!(member = id.0, %error, "cannot start a member");
+                    }
+                }
+            }
+        }
+    }
+
     /// Like [`Self::stop`]. The reply comes early, because this member may have to deliver it.
-    pub async fn stop_for_client(&self, id: MemberId, reply: oneshot::Sender<Vec<String>>) {
+    async fn stop_for_client(&self, id: MemberId, reply: oneshot::Sender<Vec<String>>) {
         let unsaved = match self.server_of(id) {
             Ok(server) => server.api.hand_over().await,
             Err(_) => Vec::new(),

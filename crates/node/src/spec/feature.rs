@@ -349,7 +349,12 @@ pub(crate) fn check(
         let at = format!("spec.{list}[{index}]");
         check_rules(found, CONTAINER_RULES, &at, features)?;
         let limits = &found["resources"]["limits"];
-        check_rules(limits, LIMIT_RULES, &format!("{at}.resources.limits"), features)?;
+        check_rules(
+            limits,
+            LIMIT_RULES,
+            &format!("{at}.resources.limits"),
+            features,
+        )?;
     }
     Ok(())
 }
