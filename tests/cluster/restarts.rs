@@ -276,14 +276,15 @@ async fn a_join_returns_once_the_new_node_accepts_pods() {
 #[tokio::test(start_paused = true)]
 async fn a_member_that_was_stopped_or_unreachable_returns_once_its_node_accepts_pods() {
     let cluster = virtual_host().members(3).start().await.unwrap();
-for taint in ["unschedulable", "unreachable"] {
-    cluster.member(3).stop().await.unwrap();
-    let is_tainted = Condition::when(move |node: &Value| node["spec"]["taints"].to_string().contains(taint));
-    let node = "node/coracle-3";
-    cluster.wait_for(node, is_tainted, TIMEOUT).await.unwrap();
-    cluster.member(3).start().await.unwrap();
-    assert_nodes_accept_pods(&cluster, 3).await;
-}
+    for taint in ["unschedulable", "unreachable"] {
+        cluster.member(3).stop().await.unwrap();
+        let is_tainted =
+            Condition::when(move |node: &Value| node["spec"]["taints"].to_string().contains(taint));
+        let node = "node/coracle-3";
+        cluster.wait_for(node, is_tainted, TIMEOUT).await.unwrap();
+        cluster.member(3).start().await.unwrap();
+        assert_nodes_accept_pods(&cluster, 3).await;
+    }
     cluster.shutdown().await.unwrap();
 }
 

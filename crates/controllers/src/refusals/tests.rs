@@ -95,7 +95,8 @@ fn scenarios() -> Vec<(&'static str, String)> {
             node/b {MEMBER} Ready=True
             rs/web replicas=2
             pod/p owner=rs/web node=a ready=true
-            pod/q owner=rs/web node=a"#)),
+            sts/db
+            pod/q owner=sts/db node=a"#)),
         ("rebalance-controller", format!("node/a {MEMBER} Ready=True spec.unschedulable=true
             node/b {MEMBER} Ready=True
             node/c {MEMBER} Ready=True

@@ -12,6 +12,7 @@ use coracle_api::typed::{AnyObject, Node};
 use coracle_api::well_known::PODS_MOVED;
 use coracle_api::workload::taint::{Taint, UNSCHEDULABLE, tolerations_of};
 use coracle_api::{Object, ObjectKey};
+use coracle_base::Instant;
 use coracle_scheduler::Forecast;
 use coracle_store::View;
 use serde_json::json;
@@ -24,12 +25,14 @@ use crate::object::{
 use crate::pod::PodEntry;
 use crate::workload::REST_PER_POD;
 use crate::{
-    Action, Context, Controller, Outcome, Watch, is_never_evicted, needed_host_path,
+    Action, Context, Controller, Failure, Outcome, Watch, is_never_evicted, needed_host_path,
     obstacle_to_replacing,
 };
 
 /// How often a handover is checked. Watching pods instead would cost time while no node stops.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval grows by one part in this many of the time that the handover has taken.
+const SLOWDOWN: u32 = 10;
 /// The longest grace period of a pod that leaves. It must be gone before its node is, or a
 /// StatefulSet could not replace it.
 const GRACE_SECONDS_MAX: i64 = 10;
@@ -44,6 +47,7 @@ pub(crate) struct HandoverController {
 /// What the controller remembers about a stopping node. A new leader decides again.
 #[derive(Debug, Default)]
 struct Handover {
+    began: Option<Instant>,
     /// Whether each pod can run elsewhere.
     can_move: BTreeMap<ObjectKey, bool>,
     /// How many ready pods each controller had before the first of them was deleted.
@@ -108,9 +112,18 @@ impl Controller for HandoverController {
             context.now.wall,
         );
         let report = patch_status(object, &value, json!({"conditions": conditions}));
+        let now = context.now.mono;
+        let elapsed = now.saturating_since(*handover.began.get_or_insert(now));
+        // Each check repeats the refused writes.
+        let backoff = if context.refusals.last().iter().any(Failure::is_persistent) {
+            elapsed
+        } else {
+            elapsed / SLOWDOWN
+        };
+        let cost = REST_PER_POD * handover.can_move.len() as u32;
         Outcome {
             actions: report.into_iter().chain(progress.actions).collect(),
-            requeue_after: Some(CHECK_INTERVAL + REST_PER_POD * handover.can_move.len() as u32),
+            requeue_after: Some(CHECK_INTERVAL + cost + backoff),
             ..Outcome::default()
         }
     }

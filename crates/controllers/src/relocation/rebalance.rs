@@ -12,7 +12,7 @@ use coracle_api::resources::{NODES, REPLICA_SETS};
 use coracle_api::storage::claims_of;
 use coracle_api::typed::{Node, Pod};
 use coracle_api::workload::pod::is_declared;
-use coracle_api::{Object, ObjectKey};
+use coracle_api::{Object, ObjectKey, Revision};
 use coracle_base::Instant;
 use coracle_scheduler::Forecast;
 use coracle_store::View;
@@ -37,9 +37,16 @@ pub(crate) struct RebalanceController {
     schedulable: BTreeSet<Arc<str>>,
     /// `None` if nothing is left to do until another node returns.
     next_pass: Option<Instant>,
-    /// Each set's [`Spread::crowding`] before its last move. A move that has not lowered it is the
-    /// last, so pods cannot move in circles.
-    crowding: BTreeMap<ObjectKey, usize>,
+    /// Each set's last move. One that has not helped is the last, so pods cannot move in circles.
+    attempts: BTreeMap<ObjectKey, Attempt>,
+}
+
+/// The state before a move.
+#[derive(Debug)]
+struct Attempt {
+    crowding: usize,
+    /// A pod that still has this revision was never marked.
+    pod_revision: Revision,
 }
 
 /// The active pods of a set, by node.
@@ -64,7 +71,7 @@ impl Controller for RebalanceController {
         let schedulable = schedulable_nodes(context.view);
         if schedulable.len() > 1 && !schedulable.is_subset(&self.schedulable) {
             self.next_pass = Some(now + SETTLE_TIME);
-            self.crowding.clear();
+            self.attempts.clear();
         }
         self.schedulable = schedulable;
         let is_due = self.next_pass.is_some_and(|due| due <= now);
@@ -105,9 +112,13 @@ impl RebalanceController {
             };
             let pod = pods[0];
             let is_better = |other: &Arc<str>| spread.count_on(other) + 1 < pods.len();
-            let before = self.crowding.get(set.key());
-            let has_failed = before.is_some_and(|before| spread.crowding() >= *before)
-                && context.refusals.message(pod.key()).is_none();
+            let attempt = Attempt {
+                crowding: spread.crowding(),
+                pod_revision: pod.revision(),
+            };
+            let has_failed = self.attempts.get(set.key()).is_some_and(|last| {
+                attempt.crowding >= last.crowding && attempt.pod_revision != last.pod_revision
+            });
             if has_failed
                 || !self.schedulable.iter().any(is_better)
                 || !is_at_rest(context, set)
@@ -120,7 +131,7 @@ impl RebalanceController {
             let forecast = forecast.get_or_insert_with(|| Forecast::new(view));
             let target = forecast.node_for_replica(pod);
             if target.is_some_and(|it| self.schedulable.contains(&it) && is_better(&it)) {
-                self.crowding.insert(set.key().clone(), spread.crowding());
+                self.attempts.insert(set.key().clone(), attempt);
                 let cause = format!("node {node} has {} of the replicas", pods.len());
                 actions.extend(begin_move(pod, &cause));
                 moves += 1;
