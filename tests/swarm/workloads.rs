@@ -113,7 +113,7 @@ fn a_lost_node_keeps_its_daemon_and_its_stateful_pod_until_the_node_is_deleted()
             .iter()
             .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null())
             .count(),
-        2
+        3
     );
     c.delete(
         &format!("node/{}", node.as_str().unwrap()),

@@ -151,6 +151,12 @@ impl Controller for NodeLifecycleController {
         let ready = node.ready().status();
         let before = self.ready.insert(name.to_owned(), ready.to_owned());
         let has_become_fast = self.note_features(object, &value);
+        if has_become_fast && self.fast.len() == 2 {
+            // The other node has been alone, and learns only now that it must send more heartbeats.
+            for other in self.fast.keys() {
+                self.last_heartbeat.insert(other.clone(), context.now.mono);
+            }
+        }
         let never_reported = !node.ready().exists();
         let grace = if never_reported {
             STARTUP_GRACE
@@ -313,7 +319,7 @@ impl NodeLifecycleController {
         };
         let heard = self.fast.keys().filter(|node| silence(node) <= LATE);
         match heard.take(2).count() {
-            // The leader's own machine is probably overloaded, so wait for another period.
+            // The node is alone, or the leader's machine is overloaded. Wait for another period.
             0 => settings.node_grace().min(silence(name) + short),
             // The leader may be cut off. Its peers must then be lost together, or a worker would
             // get the pods of a full member.

@@ -135,6 +135,8 @@ pub struct NodeSet {
     /// The revision of the settings that gave the heartbeat interval.
     settings_seen: Option<Revision>,
     heartbeat_interval: Duration,
+    /// Whether the cluster has exactly one node.
+    is_alone: bool,
     /// The cluster's incarnation in the last view, and the last change of its resource.
     incarnation: Option<String>,
     incarnation_seen: Option<Revision>,
@@ -158,6 +160,7 @@ impl NodeSet {
             turns: 0,
             rng,
             settings_seen: None,
+            is_alone: false,
             heartbeat_interval: ClusterSettings::default().heartbeat_interval(),
             incarnation: None,
             incarnation_seen: None,
@@ -282,6 +285,9 @@ impl NodeSet {
             self.step_agent(&name, input);
         }
         self.step_agent(&name, Input::HeartbeatEvery(self.heartbeat_interval));
+        if self.is_alone {
+            self.tell_if_alone(&name);
+        }
         if let Some(incarnation) = self.incarnation.clone() {
             self.step_agent(&name, Input::Incarnation(incarnation));
         }
@@ -319,6 +325,7 @@ impl NodeSet {
         }
         self.find_fake_nodes(view);
         self.read_settings(view);
+        self.count_nodes(view);
         self.read_incarnation(view);
         let (updates, is_relisted) = self.feed.poll(view);
         let relisted: Vec<String> = if is_relisted {
@@ -339,6 +346,21 @@ impl NodeSet {
         }
         self.start_waiting(view);
         self.keep_waiting_alive(view);
+    }
+
+    fn count_nodes(&mut self, view: &View) {
+        let is_alone = view.count(&NODES, None) == 1;
+        if std::mem::replace(&mut self.is_alone, is_alone) != is_alone {
+            for name in self.nodes.keys().cloned().collect::<Vec<_>>() {
+                self.tell_if_alone(&name);
+            }
+        }
+    }
+
+    fn tell_if_alone(&mut self, name: &str) {
+        if self.nodes.get(name).is_some_and(|node| node.agent.config().fast_failover) {
+            self.step_agent(name, Input::Alone(self.is_alone));
+        }
     }
 
     /// Passes a changed heartbeat interval to the agents.

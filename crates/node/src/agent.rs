@@ -224,6 +224,9 @@ impl NodeAgent {
             Input::Watch { resource, event } => self.watch(now, &resource, event, out),
             Input::Listing => self.pods.listing(),
             Input::Synced => self.pods.synced(&mut context),
+            Input::Alone(is_alone) => {
+                self.next_alive = (self.shared.config.fast_failover && !is_alone).then_some(now.mono);
+            }
             Input::HeartbeatEvery(interval) => {
                 self.heartbeat_interval = interval;
                 self.next_heartbeat = self.next_heartbeat.min(now.mono + interval);

@@ -41,6 +41,8 @@ pub enum Input {
     CheckpointSaved(Result<(), CheckpointError>),
     /// Sets the heartbeat interval. The default is ten seconds.
     HeartbeatEvery(Duration),
+    /// Whether this is the cluster's only node, which needs no [`crate::Output::Alive`].
+    Alone(bool),
     /// The node's address has changed.
     AddressChanged(IpAddr),
     /// The machine's resolver, for the pods that start from now on.
