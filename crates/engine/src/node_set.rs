@@ -358,7 +358,11 @@ impl NodeSet {
     }
 
     fn tell_if_alone(&mut self, name: &str) {
-        if self.nodes.get(name).is_some_and(|node| node.agent.config().fast_failover) {
+        if self
+            .nodes
+            .get(name)
+            .is_some_and(|node| node.agent.config().fast_failover)
+        {
             self.step_agent(name, Input::Alone(self.is_alone));
         }
     }

@@ -225,7 +225,8 @@ impl NodeAgent {
             Input::Listing => self.pods.listing(),
             Input::Synced => self.pods.synced(&mut context),
             Input::Alone(is_alone) => {
-                self.next_alive = (self.shared.config.fast_failover && !is_alone).then_some(now.mono);
+                self.next_alive =
+                    (self.shared.config.fast_failover && !is_alone).then_some(now.mono);
             }
             Input::HeartbeatEvery(interval) => {
                 self.heartbeat_interval = interval;

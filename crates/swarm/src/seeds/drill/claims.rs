@@ -504,7 +504,8 @@ impl ClaimRun<'_> {
         self.wait_until("needless copies are deleted", |c| {
             c.has_only_placed_copies()
         });
-        let pods = self.workloads.len();
+        let has_web = self.run.c.get("deployment/web").is_some();
+        let pods = self.workloads.len() + if has_web { WEB_REPLICAS } else { 0 };
         self.wait_until("each workload runs one container", |c| {
             let mut all = c.view().list(&PODS, None);
             all.all(|pod| !pod.is_terminating()) && running_containers(c) == pods
