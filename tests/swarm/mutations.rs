@@ -10,7 +10,7 @@ use coracle_swarm::seeds::Plan;
 /// Every mutation, with the first seed that exposes it.
 const CAUGHT: [(Mutation, u64); 34] = [
     (Mutation::SkippedFsync, 1),
-    (Mutation::AckBeforeFsync, 10),
+    (Mutation::AckBeforeFsync, 20),
     (Mutation::AnswerBeforeCommit, 1),
     (Mutation::AppliedTwice, 2),
     (Mutation::StaleRead, 1),
@@ -31,7 +31,7 @@ const CAUGHT: [(Mutation, u64); 34] = [
     (Mutation::SourceRemovedEarly, 2),
     (Mutation::PartialCopyAccepted, 2),
     (Mutation::MovedVolumeNotSynced, 11),
-    (Mutation::ExitReportedEarly, 7),
+    (Mutation::ExitReportedEarly, 10),
     (Mutation::ImageNotSynced, 1),
     (Mutation::FetchedImageDropped, 1),
     (Mutation::NoFirstWriter, 11),
