@@ -50,13 +50,16 @@ pub(crate) const WORKLOADS: [&str; 3] = ["Deployment", "DaemonSet", "Job"];
 /// How the names of the init containers for `pre_start` begin.
 pub(crate) const PRE_START_PREFIX: &str = "pre-start-";
 /// The annotation of a claim with the name that its volume has under Docker.
-const VOLUME_NAME: &str = "coracle.dev/volume-name";
+pub(crate) const VOLUME_NAME: &str = "coracle.dev/volume-name";
 /// The top-level key that lists the bind mounts to which others may write too.
 pub(crate) const SHARED_PATHS: &str = "x-shared-paths";
 /// The top-level key that lists the paths that have the same files on all machines.
 const COMMON_PATHS: &str = "x-paths-on-every-node";
 /// Docker's volumes have no size, and a claim's is not reserved, so this one is generous.
 pub(crate) const CLAIM_GIBIBYTES: u64 = 100;
+/// The annotation of an imported directory's claim that names the original, as `HOST:PATH`.
+pub(crate) const IMPORTED_FROM: &str = "coracle.dev/imported-from";
+const ONE_OFF_SUFFIX: &str = ".run";
 
 /// Turns a name such as `My_App` into one that an object may have.
 pub(crate) fn object_name(name: &str) -> String {
@@ -66,7 +69,12 @@ pub(crate) fn object_name(name: &str) -> String {
 
 /// Returns the [`SERVICE_LABEL`] of a service's one-off commands. No object name has a dot.
 pub(crate) fn one_off_name(service: &str) -> String {
-    format!("{service}.run")
+    format!("{service}{ONE_OFF_SUFFIX}")
+}
+
+/// Returns the service that a [`SERVICE_LABEL`] names, also for a one-off command.
+pub(crate) fn owning_service(label: &str) -> &str {
+    label.strip_suffix(ONE_OFF_SUFFIX).unwrap_or(label)
 }
 
 pub(crate) fn volume_name(claim: &Value) -> Option<&str> {

@@ -1,7 +1,7 @@
 //! A stack moves from Docker Compose into a cluster with its data and its versions.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 
 use serde_json::{Value, json};
 
@@ -14,6 +14,10 @@ tests! {
     an_imported_directory_pins_nothing_and_its_original_stays: [Compose, Docker, Fuse],
     only_a_command_changes_the_version_behind_a_tag: [Compose, Docker, Registry],
     a_project_in_an_equally_named_directory_is_refused: [Compose],
+    a_project_without_a_recorded_origin_is_not_replaced_by_another: [Compose],
+    an_imported_directory_is_not_mixed_up_with_other_projects: [Compose, Docker, Fuse],
+    the_offered_command_imports_and_a_link_does_not_split_a_directory: [Compose],
+    a_one_off_command_outlasts_an_apply_but_not_its_project: [Compose],
 }
 
 /// Writes a project whose service adds a row to `/data/rows`, and prints that file in one line.
@@ -163,4 +167,93 @@ fn a_project_in_an_equally_named_directory_is_refused() {
 
     write("moved", "name: default", "app");
     coracle(&cluster, "apply -f moved/default").ok();
+}
+
+/// Writes a project with a directory `data`, and one service that has no pods.
+fn write_idle(cluster: &Cluster, directory: &str, service: &str, volumes: &[&str]) {
+    fs::create_dir_all(cluster.path(&format!("{directory}/data"))).unwrap();
+    let keys = json!({"image": "coracle.dev/examples/web:v1", "scale": 0, "volumes": volumes});
+    let project = json!({"services": {service: keys}});
+    cluster.write(&format!("{directory}/compose.yaml"), &project.to_string());
+}
+
+fn a_project_without_a_recorded_origin_is_not_replaced_by_another() {
+    let cluster = Cluster::up();
+    write_idle(&cluster, "photos/default", "photos", &[]);
+    write_idle(&cluster, "wiki/default", "wiki", &[]);
+    cluster.write(
+        "objects.yaml",
+        &coracle(&cluster, "apply -f photos/default -o yaml").ok(),
+    );
+    coracle(&cluster, "apply -f objects.yaml").ok();
+    check_refusal(&cluster, "apply -f wiki/default", "no service in common");
+    coracle(&cluster, "apply -f photos/default").ok();
+}
+
+fn an_imported_directory_is_not_mixed_up_with_other_projects() {
+    let docker = Docker::new();
+    let cluster = cluster_on(&docker);
+    write_idle(&cluster, "photos/default", "app", &["./data:/data"]);
+    let label = format!("--label=coracle.dev/node={}", docker.node);
+    let mount = format!("--volume={}:/saved:ro", cluster.path("photos").display());
+    let backup = docker
+        .run(&["run", "-d", "--network=none", &label, &mount, IMAGE])
+        .ok();
+    let imported = coracle(
+        &cluster,
+        "apply -f photos/default --import photos/default/data",
+    );
+    docker.run(&["rm", "-f", backup.trim()]).ok();
+    assert!(
+        imported.stderr.contains("only the outdated original"),
+        "{imported:?}"
+    );
+    imported.ok();
+
+    write_idle(&cluster, "sync", "app", &["../photos/default/data:/data"]);
+    check_refusal(&cluster, "apply -f sync", "is outdated");
+    check_refusal(
+        &cluster,
+        "apply -f sync --import photos/default/data",
+        "is outdated",
+    );
+
+    coracle(&cluster, "delete -f photos/default").ok();
+    write_idle(&cluster, "wiki/default", "app", &["./data:/data"]);
+    check_refusal(
+        &cluster,
+        "apply -f wiki/default",
+        "photos/default/data, not those of",
+    );
+    coracle(&cluster, "apply -f photos/default").ok();
+}
+
+fn the_offered_command_imports_and_a_link_does_not_split_a_directory() {
+    let cluster = Cluster::up();
+    write_idle(&cluster, "shop", "app", &["./data:/data", "./link:/link"]);
+    symlink("data", cluster.path("shop/link")).unwrap();
+    for option in ["--dry-run", "-o yaml"] {
+        let offer = coracle(&cluster, &format!("apply -f shop {option}")).stderr;
+        assert!(offer.contains("coracle apply -f shop --import"), "{offer}");
+    }
+    check_refusal(
+        &cluster,
+        "apply -f shop --import shop/data --dry-run",
+        "symbolic link",
+    );
+}
+
+fn a_one_off_command_outlasts_an_apply_but_not_its_project() {
+    let cluster = Cluster::up();
+    write_idle(&cluster, "default", "app", &[]);
+    coracle(&cluster, "apply -f default").ok();
+    cluster.write(
+        "job.yaml",
+        &coracle(&cluster, "run --service app -o yaml -- migrate").ok(),
+    );
+    coracle(&cluster, "apply -f job.yaml").ok();
+    coracle(&cluster, "apply -f default").ok();
+    assert_eq!(cluster.names("jobs"), ["app-run"]);
+    coracle(&cluster, "delete -f default").ok();
+    assert!(cluster.names("jobs").is_empty());
 }

@@ -7,6 +7,7 @@ mod existing;
 mod import;
 mod lost;
 mod origin;
+mod originals;
 mod shared_volumes;
 mod writers;
 
@@ -200,6 +201,7 @@ impl<'a> Stack<'a> {
         }
         let mut plan = translate(self.project, target, !self.is_dry_run).await?;
         origin::record(&mut plan, self.project);
+        originals::record(&mut plan);
         Ok(plan)
     }
 
@@ -208,6 +210,7 @@ impl<'a> Stack<'a> {
         let existing = Existing::read(self).await?;
         existing.check(plan)?;
         shared_volumes::check(self, &existing, plan).await?;
+        originals::check(self, &existing, plan).await?;
         let imports = import::find(self, plan, &existing).await?;
         writers::check(self, plan, &imports).await?;
         existing::check_ports_are_free(self, plan).await?;

@@ -167,13 +167,15 @@ fn may_hold_data(draft: &Draft<'_>, path: &Path) -> bool {
     (path.is_dir() || !path.exists()) && !is_system && !is_shared
 }
 
-/// Refuses an import that no service mounts, and notes the mounts that see an outdated original.
+/// Refuses an import that no service mounts or that a symbolic link bypasses, and notes the mounts
+/// that see an outdated original.
 pub(super) fn check_imports(root: &Key<'_>, target: &Target, drafts: &[Draft<'_>]) {
     let mounts = entries(root.raw, "services").flat_map(|(_, service)| items(service, "volumes"));
     let binds = mounts.filter(|mount| mount["type"] == "bind");
-    let mounted: Vec<PathBuf> = binds
-        .map(|mount| real(Path::new(text(mount, "source"))))
+    let sources: Vec<&Path> = binds
+        .map(|mount| Path::new(text(mount, "source")))
         .collect();
+    let mounted: Vec<PathBuf> = sources.iter().copied().map(real).collect();
     for path in target.imports.iter().filter(|path| !mounted.contains(path)) {
         root.get("services").refuse(format!(
             "none of them mounts {}, which --import names",
@@ -184,6 +186,16 @@ pub(super) fn check_imports(root: &Key<'_>, target: &Target, drafts: &[Draft<'_>
         let Some(Source::Directory(imported)) = &claim.source else {
             continue;
         };
+        let original = real(imported);
+        for source in sources.iter().filter(|path| !path.starts_with(imported)) {
+            if real(source).starts_with(&original) {
+                root.get("services").refuse(format!(
+                    "{} and the imported {} share files through a symbolic link, but would not share the claim; mount both by the same path",
+                    source.display(),
+                    imported.display()
+                ));
+            }
+        }
         for draft in drafts {
             let volumes = items(&draft.pod, "volumes").iter();
             let mut paths = volumes.filter_map(|volume| volume["hostPath"]["path"].as_str());

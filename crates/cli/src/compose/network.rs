@@ -67,7 +67,7 @@ fn hostname(draft: &mut Draft<'_>) {
         None if has_replicas || is_on_host => {}
         // Some programs, such as RabbitMQ, look for their data under the host's name.
         None if draft.target.plain_host_names.contains(&draft.name) => {
-            draft.pod["hostname"] = json!(draft.name)
+            draft.pod["hostname"] = json!(draft.name);
         }
         // Docker's resolver answers for the host names of all its containers. Without the suffix,
         // it would hide the service's fixed address, or lead to another project.

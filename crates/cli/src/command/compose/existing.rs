@@ -15,7 +15,7 @@ use crate::compose::plan::Plan;
 use crate::compose::project::Project;
 use crate::compose::{
     MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL, WORKLOADS, host_paths,
-    pod_of, volume_name,
+    owning_service, pod_of, volume_name,
 };
 use crate::connection::Connection;
 
@@ -195,7 +195,7 @@ impl<'a> Existing<'a> {
             }
             let name = service_of(object);
             let is_active = plan.services.iter().any(|service| service.name == name);
-            is_active || !self.project.may_define(name)
+            is_active || !self.project.may_define(owning_service(name))
         };
         let may_go = |object: &&Value| !matches!(text(object, "kind"), CLAIM | "Secret");
         self.own().filter(may_go).filter(is_obsolete).collect()

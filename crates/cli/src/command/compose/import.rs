@@ -39,7 +39,6 @@ const MEASURING_MAX: Duration = Duration::from_secs(1);
 /// A claim that has yet to get its files.
 pub(super) struct Import<'a> {
     claim: &'a Value,
-    is_new: bool,
     source: Source,
     /// Where the files are on the Engine's machine.
     pub(super) path: PathBuf,
@@ -114,7 +113,6 @@ pub(super) async fn find<'a>(
         if is_unfilled(stack, existing.find(claim)).await? {
             imports.push(Import {
                 claim,
-                is_new: !existing.has(claim),
                 source,
                 path,
             });
@@ -304,7 +302,7 @@ async fn copy(stack: &Stack<'_>, import: &Import<'_>, reader: &Reader, node: &st
         selector: ClusterSelector::default(),
     };
     let request = restore::Import {
-        saved: saved.clone(),
+        saved,
         files: Files::Archive {
             path: import.path.clone(),
             reader: Box::new(archive),
@@ -312,12 +310,7 @@ async fn copy(stack: &Stack<'_>, import: &Import<'_>, reader: &Reader, node: &st
         to: Some(node.to_owned()),
         force: false,
     };
-    restore::import(stack.connection, &claim, request).await?;
-    if import.is_new {
-        // A restore creates the claim without its annotations.
-        stack.apply_quietly([&saved], stack.options.clone()).await?;
-    }
-    Ok(())
+    restore::import(stack.connection, &claim, request).await
 }
 
 /// Lists the directories that pin services, with the command that imports them.
@@ -325,7 +318,7 @@ pub(super) fn offer(project: &Project, plan: &Plan) {
     if plan.importable.is_empty() || project.is_renamed() {
         return;
     }
-    let mut words: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
+    let mut words = arguments_that_apply();
     if words
         .first()
         .is_none_or(|command| command != Path::new("apply"))
@@ -356,6 +349,24 @@ pub(super) fn offer(project: &Project, plan: &Plan) {
         columns(&rows).join("\n"),
         words.join(" ")
     ));
+}
+
+/// Returns this command's arguments, without those that keep it from changing anything.
+fn arguments_that_apply() -> Vec<PathBuf> {
+    let mut given = std::env::args_os().skip(1);
+    let mut kept = Vec::new();
+    while let Some(argument) = given.next() {
+        let word = argument.to_string_lossy();
+        if word == "-o" || word == "--output" {
+            given.next();
+        } else if !["--dry-run", "-o", "--output="]
+            .iter()
+            .any(|start| word.starts_with(start))
+        {
+            kept.push(argument.into());
+        }
+    }
+    kept
 }
 
 /// As much of a directory as this user can see.

@@ -5,6 +5,7 @@ use coracle_api::typed::AnyObject;
 use serde_json::Value;
 
 use super::existing::{Existing, is_workload, service_of};
+use crate::compose::owning_service;
 use crate::compose::plan::Plan;
 use crate::compose::project::Project;
 
@@ -34,19 +35,27 @@ pub(super) fn check(project: &Project, existing: &Existing<'_>) -> Result<()> {
         .iter()
         .filter_map(|workload| AnyObject(workload).metadata().annotations().get(ORIGIN))
         .collect();
-    if origins.is_empty() || origins.contains(&of(project).as_str()) {
+    if workloads.is_empty() || origins.contains(&of(project).as_str()) {
         return Ok(());
     }
     let name = project.name();
+    let is_defined = |workload: &&Value| project.may_define(owning_service(service_of(workload)));
+    let has_common_service = workloads.iter().any(is_defined);
+    // Earlier versions and `--output` record no origin.
+    let Some(origin) = origins.first() else {
+        ensure!(
+            has_common_service,
+            "a project called {name} exists, and has no service in common with this one; nothing was changed\n\
+             If this is another project, give it another namespace with -n. Otherwise, delete the old services by name."
+        );
+        return Ok(());
+    };
     let problem = format!(
-        "a project called {name} was applied from {}; nothing was changed\n\
-         If this is another project, give it another namespace with -n.",
-        origins[0]
+        "a project called {name} was applied from {origin}; nothing was changed\n\
+         If this is another project, give it another namespace with -n."
     );
     ensure!(
-        workloads
-            .iter()
-            .any(|workload| project.may_define(service_of(workload))),
+        has_common_service,
         "{problem} The two have no service in common."
     );
     ensure!(

@@ -125,7 +125,35 @@ pub(super) async fn check(stack: &Stack<'_>, plan: &Plan, imports: &[Import<'_>]
          If a path is meant to have several writers, list it under `{SHARED_PATHS}` in the Compose file.",
         conflicts.join("\n")
     );
+    let own = pods.iter().chain(&earlier_pods).filter(|pod| is_own(pod));
+    let own: BTreeSet<&str> = own.map(|pod| Pod(pod).metadata().uid()).collect();
+    for container in &containers {
+        if !own.contains(label(container, POD_UID))
+            && service_in(stack.project, container).is_none()
+        {
+            warn_of_reader(container, imports);
+        }
+    }
     Ok(())
+}
+
+/// A container that only reads, such as one that makes backups, would not notice an import.
+fn warn_of_reader(container: &Value, imports: &[Import<'_>]) {
+    for import in imports {
+        let overlaps = |mount: &Value| {
+            let source = Path::new(text(mount, "Source"));
+            // This leaves out `/`, and a tmpfs, which has no source.
+            source.parent().is_some()
+                && (real(source).starts_with(&import.path) || import.path.starts_with(real(source)))
+        };
+        if items(container, "Mounts").iter().any(overlaps) {
+            note(&format!(
+                "warning: the container {} will see only the outdated original of {}",
+                text(container, "Name").trim_start_matches('/'),
+                import.path.display()
+            ));
+        }
+    }
 }
 
 /// A claim shares no files with Docker's volume, but each copy would get a part of the new data.

@@ -38,7 +38,7 @@ pub(super) async fn run(run: &Run) -> Result<()> {
     let template = template.with_context(|| {
         format!("the namespace {namespace} has no Compose service {service}; apply its file, and name the project with -n")
     })?;
-    // The Job lacks the project's labels, so that an apply does not delete it.
+    // The server gives the Job its pod's labels, so it is deleted with its service.
     let name = format!("{service}-run");
     let object = json!({
         "apiVersion": "batch/v1",

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle_api::json::set;
 use coracle_api::storage::{DATABASE, DIRECTORY, Move, RESTORE_PENDING, SELECTED_NODE};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_routes::table::{GetSettings, UPLOAD_PIECE_BYTES_MAX, UploadVolume};
@@ -24,6 +25,7 @@ use super::{
 use crate::args::{Claim, VolumeRestore};
 use crate::command::object::is_terminating;
 use crate::command::snapshot::backup_key_on;
+use crate::compose::{IMPORTED_FROM, VOLUME_NAME};
 use crate::connection::{self, Connection, encode, list_of_one};
 use crate::terminal::{note, print_line};
 
@@ -345,6 +347,13 @@ async fn bind(
         object["kind"] = "PersistentVolumeClaim".into();
         object["metadata"]["name"] = claim.name.as_str().into();
         object["metadata"]["labels"] = saved["metadata"]["labels"].clone();
+        // These say what the claim is to the Compose project that its labels name.
+        if !saved["metadata"]["labels"].is_null() {
+            for key in [VOLUME_NAME, IMPORTED_FROM] {
+                let value = saved["metadata"]["annotations"][key].clone();
+                set(&mut object["metadata"]["annotations"], key, value);
+            }
+        }
         if PersistentVolumeClaim(saved).is_database() {
             object["metadata"]["annotations"][DATABASE] = "true".into();
         }
