@@ -4,6 +4,7 @@
 //! A file next to each volume's directory names its claim, so the list also includes directories
 //! that the cluster has forgotten.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
@@ -65,6 +66,20 @@ pub fn local_volumes(directory: &Path) -> Result<Vec<LocalVolume>, Error> {
     }
     found.sort();
     Ok(found)
+}
+
+/// Returns the names of the directories in [`VOLUMES`] of one member's data directory.
+///
+/// # Errors
+///
+/// Fails if that directory exists but cannot be read.
+pub fn volume_names(directory: &Path) -> Result<BTreeSet<String>, Error> {
+    let parent = directory.join(VOLUMES);
+    if !parent.is_dir() {
+        return Ok(BTreeSet::new());
+    }
+    let name = |path: PathBuf| Some(path.file_name()?.to_str()?.to_owned());
+    Ok(directories(&parent)?.into_iter().filter_map(name).collect())
 }
 
 /// Lists the subdirectories of `path`, excluding symlinks.

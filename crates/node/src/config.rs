@@ -160,6 +160,8 @@ pub struct NodeConfig {
     /// The absolute path under which the node creates a directory for each claim, named after its
     /// PersistentVolume. Pods may mount these even though they are under a protected path.
     pub volumes_dir: Option<PathBuf>,
+    /// The names of the directories that were in `volumes_dir` when the node started.
+    pub found_volumes: BTreeSet<String>,
     /// Whether a successful probe stays valid until its container exits, and pods never use the
     /// disk. The agent then repeats neither check.
     pub steady_containers: bool,
@@ -223,6 +225,7 @@ impl NodeConfig {
             steady_containers: false,
             protected_paths: Vec::new(),
             volumes_dir: None,
+            found_volumes: BTreeSet::new(),
             follows_object: false,
             fast_failover: false,
             checkpoints: true,

@@ -388,6 +388,9 @@ fn protect(
         .or(virtual_disk.as_ref().map(NodeDisk::directory))
         .map(|dir| absolute(&dir.join(coracle_node_driver::claims::VOLUMES)))
         .transpose()?;
+    if let Some(data_dir) = data_dir {
+        config.found_volumes = coracle_node_driver::claims::volume_names(data_dir)?;
+    }
     Ok(())
 }
 

@@ -136,11 +136,15 @@ pub(super) fn source(
         .as_ref()
         .map(|dir| dir.join(volume.metadata().name()));
     let own = own.as_deref().and_then(Path::to_str);
-    // Under virtual time, the annotation's path is relative, and no other directory is available.
-    let path = if host_paths {
-        path
-    } else {
-        own.ok_or(VolumeError::VirtualTime)?
+    let was_found =
+        volume.local_node().is_some() && config.found_volumes.contains(volume.metadata().name());
+    let path = match own {
+        // In a copy of a data directory, the annotation names the original until the node has
+        // corrected it. Whatever a pod wrote there would be lost.
+        Some(own) if was_found => own,
+        _ if host_paths => path,
+        // Under virtual time, the annotation's path is relative, and no other directory is available.
+        _ => own.ok_or(VolumeError::VirtualTime)?,
     };
     let is_own = volume.local_node().is_some() && own == Some(path);
     let protected = if is_own {

@@ -562,3 +562,22 @@ fn libraries_that_cannot_restart_say_so_and_make_room_for_the_others() {
     h.advance(secs(10));
     assert_eq!(h.status("p39")["containerStatuses"][0]["ready"], false);
 }
+
+#[test]
+fn a_node_on_a_copied_data_directory_mounts_the_copy_of_a_claim_and_not_the_original() {
+    let copy = std::path::Path::new("/copy/volumes");
+    let mut config = NodeConfig::new("node-1");
+    config.volumes_dir = Some(copy.into());
+    config.found_volumes.insert("data".into());
+    for runtime in config.runtimes.values_mut() {
+        runtime.features.insert(crate::RuntimeFeature::HostPaths);
+    }
+    let mut h = Harness::with(config);
+    h.synced();
+    h.local_claim("data");
+    let mut pod = pod("web");
+    pod["spec"]["volumes"] = json!([{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]);
+    h.apply(pod);
+    h.advance(secs(5));
+    assert_eq!(h.mounted_path("d"), copy.join("data").to_str());
+}

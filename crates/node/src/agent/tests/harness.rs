@@ -348,6 +348,14 @@ impl Harness {
         );
     }
 
+    /// The directory that the runtime was last asked to mount for a volume.
+    pub(super) fn mounted_path(&self, name: &str) -> Option<&str> {
+        match self.volumes.get(name)? {
+            VolumeSource::HostPath { path, .. } => Some(path),
+            _ => None,
+        }
+    }
+
     /// The epoch in which the runtime was last asked to mount a replicated volume.
     pub(super) fn mounted_epoch(&self, name: &str) -> Option<u64> {
         match self.volumes.get(name)? {
