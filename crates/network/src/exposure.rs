@@ -97,6 +97,20 @@ impl Exposure {
         client == own || !self.closed.read().iter().any(is_through)
     }
 
+    /// Like [`Self::admits`], for a UDP socket that may be bound to all addresses, and then does
+    /// not learn which one a client has used.
+    pub(crate) fn admits_datagram(&self, client: SocketAddr, bound: SocketAddr) -> bool {
+        if !bound.ip().is_unspecified() {
+            return self.admits(client, bound);
+        }
+        let client = client.ip().to_canonical();
+        let closed = self.closed.read();
+        let is_own = client.is_loopback() || closed.iter().any(|it| it.own.contains(&client));
+        // A network's IPv6 range is not known.
+        let may_be_in = |network: &LocalNetwork| client.is_ipv6() || network.range.contains(client);
+        is_own || !closed.iter().any(may_be_in)
+    }
+
     /// Like [`accept::connections`], for a port that the cluster publishes.
     pub(crate) async fn accept<Serving>(
         &self,
@@ -134,5 +148,27 @@ impl Exposure {
                 tracing::warn!(%error, "a port still accepts clients of the shared address");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_socket_on_all_addresses_takes_no_datagrams_from_a_closed_network() {
+        let exposure = Exposure::default();
+        let bound = "[::]:53".parse().unwrap();
+        let admits = |client: &str| exposure.admits_datagram(SocketAddr::new(client.parse().unwrap(), 1), bound);
+        let neighbors = ["192.168.1.7", "::ffff:192.168.1.7", "fe80::7"];
+        assert!(neighbors.into_iter().all(admits));
+        let own = Ipv4Addr::new(192, 168, 1, 12);
+        exposure.closed.write().push(LocalNetwork {
+            interface: "eth0".into(),
+            range: Range { network: own, prefix: 24 },
+            own: vec![own.into()],
+        });
+        assert!(!neighbors.into_iter().any(admits));
+        assert!(["192.168.1.12", "::1", "100.64.0.7"].into_iter().all(admits));
     }
 }

@@ -52,6 +52,7 @@ pub struct Lan {
     name: String,
     /// `None` until the member has been in a network with peers.
     known: Mutex<Option<KnownNetworks>>,
+    stay: Mutex<known::Stay>,
     /// The known networks that the machine was in at the last check, if the member has peers.
     open: Mutex<Vec<LocalNetwork>>,
     obstacle: Mutex<Option<Obstacle>>,
@@ -77,6 +78,7 @@ impl Lan {
             directory,
             listening,
             name,
+            stay: Mutex::default(),
             open: Mutex::default(),
             obstacle: Mutex::default(),
             leaving: CancellationToken::new(),

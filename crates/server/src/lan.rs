@@ -85,8 +85,8 @@ impl ApiServer {
             let Some(report) = report else { continue };
             if let Some(range) = report.closed {
                 warnings.push(format!(
-                    "{name} is in the unknown network {range}, so it has closed its node ports and its Ingress there. \
-                     To open them, run on {name}: coracle members trust-network"
+                    "{name} is in the unknown network {range}, so it has closed its node ports, its DNS and its Ingress there, \
+                     but cannot close a container's hostPort. To open them, run on {name}: coracle members trust-network"
                 ));
             }
             match address.zip(report.obstacle) {

@@ -289,7 +289,8 @@ pub(super) fn know(
     let plane = Arc::clone(plane);
     let closed = closed.clone();
     if is_dns(&plane, to) {
-        coracle_os::task::spawn(dns::serve_datagrams(plane, socket, closed));
+        // Only the machine and its containers are redirected here.
+        coracle_os::task::spawn(dns::serve_datagrams(plane, socket, closed, |_| true));
     } else {
         coracle_os::task::spawn(take(plane, socket, to, closed));
     }

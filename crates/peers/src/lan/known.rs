@@ -1,9 +1,11 @@
 //! Closes the cluster's ports in unknown networks.
 //!
 //! A member knows the networks in which it first had peers, those in which it has met a majority of
-//! the voters, and those that its owner has allowed.
+//! the voters, and those that its owner has allowed. Where it cannot tell routers apart, it must
+//! also meet another voter each time that it returns to a known range.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use coracle_disk::DataDirectory;
@@ -17,6 +19,38 @@ use crate::credentials::CONTROL;
 const FILE: &str = "networks.json";
 /// The port of the discard service.
 const DISCARD: u16 = 9;
+/// Whether [`router_of`] works on this system.
+const SEES_ROUTERS: bool = cfg!(target_os = "linux");
+/// After such a gap between two checks, the machine has slept, and may be somewhere else.
+const SLEEP_GAP: Duration = Duration::from_mins(1);
+
+/// The networks that the machine has not left since the member last accepted them.
+#[derive(Debug, Default)]
+pub(super) struct Stay {
+    /// The machine's IPv4 address in each.
+    addresses: Vec<IpAddr>,
+    /// By the wall clock, because the monotonic one may stop during sleep.
+    checked: Option<SystemTime>,
+}
+
+impl Stay {
+    fn update(&mut self, now: SystemTime, present: &[LocalNetwork]) {
+        let before = self.checked.replace(now);
+        let has_slept = before.is_some_and(|before| now > before + SLEEP_GAP);
+        self.addresses
+            .retain(|address| !has_slept && present.iter().any(|it| it.own.contains(address)));
+    }
+
+    fn insert(&mut self, network: &LocalNetwork) {
+        if !self.contains(network) {
+            self.addresses.extend(network.own.first());
+        }
+    }
+
+    fn contains(&self, network: &LocalNetwork) -> bool {
+        network.own.iter().any(|own| self.addresses.contains(own))
+    }
+}
 
 /// Reads the known networks. If the file is damaged, no network is known.
 pub(super) fn load(directory: &DataDirectory) -> Option<KnownNetworks> {
@@ -38,7 +72,7 @@ impl Lan {
         self.close_unknown_networks();
         let closed = self.exposure.closed.read().clone();
         for network in &closed {
-            self.remember(&identify(network))?;
+            self.remember(network, &identify(network))?;
         }
         self.close_unknown_networks();
         Ok(closed)
@@ -51,8 +85,8 @@ impl Lan {
             for network in &closed {
                 let id = identify(network);
                 // The machine may move on while it dials.
-                if self.has_majority_in(network).await && identify(network) == id {
-                    self.remember_or_warn(&id);
+                if self.has_enough_voters_in(network, &id).await && identify(network) == id {
+                    self.remember_or_warn(network, &id);
                     self.close_unknown_networks();
                 }
             }
@@ -66,10 +100,13 @@ impl Lan {
         // A sole member is its own majority wherever it goes.
         if !self.network.peer_table.others(self.network.me).is_empty() {
             let known = self.known.lock().clone();
-            for network in self.local_networks() {
+            let present = self.local_networks();
+self.stay.lock().update(SystemTime::now(), &present);
+for network in present {
                 let id = identify(&network);
-                if known.as_ref().is_none_or(|known| known.contains(&id)) {
-                    self.remember_or_warn(&id);
+                let is_certain = SEES_ROUTERS || self.stay.lock().contains(&network);
+if known.as_ref().is_none_or(|known| is_certain && known.contains(&id)) {
+                    self.remember_or_warn(&network, &id);
                     open.push(network);
                 } else {
                     closed.push(network);
@@ -80,13 +117,14 @@ impl Lan {
         *self.exposure.closed.write() = closed;
     }
 
-    fn remember_or_warn(&self, id: &NetworkId) {
-        if let Err(error) = self.remember(id) {
+    fn remember_or_warn(&self, network: &LocalNetwork, id: &NetworkId) {
+        if let Err(error) = self.remember(network, id) {
             tracing::warn!(%error, "cannot save the list of known networks");
         }
     }
 
-    fn remember(&self, id: &NetworkId) -> Result<(), coracle_disk::Error> {
+    fn remember(&self, network: &LocalNetwork, id: &NetworkId) -> Result<(), coracle_disk::Error> {
+self.stay.lock().insert(network);
         let mut known = self.known.lock();
         let before = known.clone();
         known.get_or_insert_default().insert(id);
@@ -97,20 +135,23 @@ impl Lan {
         self.directory.write_plain(FILE, &text)
     }
 
-    /// Whether most voters are in a network. It takes new connections, because those from the
-    /// previous network still look alive for some seconds.
-    async fn has_majority_in(&self, local: &LocalNetwork) -> bool {
+    /// Whether most voters are in a network, or any other voter if it looks like a known one. It
+    /// takes new connections, because those from the previous network still look alive for some
+    /// seconds.
+    async fn has_enough_voters_in(&self, local: &LocalNetwork, id: &NetworkId) -> bool {
         let (_, voters) = self.replica.leader_and_voters();
-        let mut present = usize::from(voters.contains(&self.network.me));
+        let mut others = 0;
         let peers: Vec<_> = self.network.working_addresses().collect();
         for (peer, address) in peers {
             if voters.contains(&peer) && is_within(local, &address) {
                 let connecting = self.network.connect_at(peer, &address, CONTROL);
                 let connected = timeout(POLL_INTERVAL, connecting).await;
-                present += usize::from(matches!(connected, Ok(Ok(_))));
+                others += usize::from(matches!(connected, Ok(Ok(_))));
             }
         }
-        present * 2 > voters.len()
+        let present = others + usize::from(voters.contains(&self.network.me));
+let looks_known = self.known.lock().as_ref().is_some_and(|it| it.contains(id));
+present * 2 > voters.len() || (looks_known && others > 0)
     }
 }
 
@@ -152,4 +193,31 @@ fn find_row<T>(path: &str, read: impl Fn(&[&str]) -> Option<T>) -> Option<T> {
     table
         .lines()
         .find_map(|line| read(&line.split_whitespace().collect::<Vec<_>>()))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_network::Range;
+
+    use super::*;
+
+    #[test]
+    fn a_stay_ends_when_the_address_goes_or_the_machine_sleeps() {
+        let own = Ipv4Addr::new(192, 168, 1, 12);
+        let home = [LocalNetwork {
+            interface: "en0".into(),
+            range: Range { network: own, prefix: 24 },
+            own: vec![own.into()],
+        }];
+        let lasts = |gap: Duration, present: &[LocalNetwork]| {
+            let mut stay = Stay::default();
+            stay.update(SystemTime::UNIX_EPOCH, &home);
+            stay.insert(&home[0]);
+            stay.update(SystemTime::UNIX_EPOCH + gap, present);
+            stay.contains(&home[0])
+        };
+        assert!(lasts(POLL_INTERVAL, &home));
+        assert!(!lasts(POLL_INTERVAL, &[]));
+        assert!(!lasts(SLEEP_GAP * 2, &home));
+    }
 }
