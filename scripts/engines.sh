@@ -313,6 +313,8 @@ setup_podman() {
   project; member
   apply
   works
+  docker tag "$(docker images --quiet | sed -n 1p)" by-hand:1
+  prints 'coracle image import' coracle run by-hand:1 --output yaml
   # Podman splits a long line, and truncates a full log.
   in_web sh -c 'printf "<%040000d>\n" 0 >/proc/1/fd/1'
   eventually prints "$(printf '<%040000d>' 0)" coracle logs -n shop deployment/web

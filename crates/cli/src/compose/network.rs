@@ -73,6 +73,11 @@ fn hostname(draft: &mut Draft<'_>) {
         // it would hide the service's fixed address, or lead to another project.
         None => draft.pod["hostname"] = format!("{}-pod", draft.name).into(),
     }
+    if key.is_set() && !is_on_host {
+        key.note(
+            "a program on the same machine that asks 127.0.0.11 for this name, as nginx's `resolver` does, gets the pod's changing address, even in another project",
+        );
+    }
 }
 
 fn resolver(draft: &mut Draft<'_>) {

@@ -420,3 +420,13 @@ fn a_service_follows_its_dependencies_and_restarts_with_them_on_request() {
     assert_ne!(api.revision, new.services[1].revision);
     assert_eq!(cron.revision, new.services[2].revision);
 }
+
+#[test]
+fn a_host_name_gets_a_note_about_the_resolver_of_docker() {
+    let has_note = |keys: &str| {
+        let plan = Home::new().web(keys);
+        plan.notes.iter().any(|note| note.contains("127.0.0.11"))
+    };
+    assert!(has_note("image: web, hostname: web"));
+    assert!(!has_note("image: web"));
+}

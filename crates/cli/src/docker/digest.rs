@@ -22,6 +22,11 @@ pub(crate) async fn record(name: &str, local: Option<&LocalImage>, deployed: &st
     if recorded(name, deployed).is_some_and(is_current) {
         return deployed.to_owned();
     }
+    if !digests.is_empty() && is_podman().await {
+        note(&format!(
+            "Podman does not say whether {name} is from a registry. If you have built it, other nodes need it: `docker save` it, and pass the file to `coracle image import`."
+        ));
+    }
     // Pulling a tag yields the digest of the index, which covers all architectures. An image may
     // also have been pulled by the digest of its own architecture.
     if digests.len() > 1 {
@@ -69,6 +74,11 @@ pub(crate) async fn catch_up(name: &str, deployed: &str) -> Result<()> {
 
 fn recorded<'a>(name: &str, deployed: &'a str) -> Option<&'a str> {
     deployed.strip_prefix(name)?.strip_prefix('@')
+}
+
+async fn is_podman() -> bool {
+    let version = output(&["version"]).await.unwrap_or_default();
+    String::from_utf8_lossy(&version).contains("Podman")
 }
 
 async fn is_index(reference: &str) -> bool {
