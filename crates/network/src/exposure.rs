@@ -159,16 +159,25 @@ mod tests {
     fn a_socket_on_all_addresses_takes_no_datagrams_from_a_closed_network() {
         let exposure = Exposure::default();
         let bound = "[::]:53".parse().unwrap();
-        let admits = |client: &str| exposure.admits_datagram(SocketAddr::new(client.parse().unwrap(), 1), bound);
+        let admits = |client: &str| {
+            exposure.admits_datagram(SocketAddr::new(client.parse().unwrap(), 1), bound)
+        };
         let neighbors = ["192.168.1.7", "::ffff:192.168.1.7", "fe80::7"];
         assert!(neighbors.into_iter().all(admits));
         let own = Ipv4Addr::new(192, 168, 1, 12);
         exposure.closed.write().push(LocalNetwork {
             interface: "eth0".into(),
-            range: Range { network: own, prefix: 24 },
+            range: Range {
+                network: own,
+                prefix: 24,
+            },
             own: vec![own.into()],
         });
         assert!(!neighbors.into_iter().any(admits));
-        assert!(["192.168.1.12", "::1", "100.64.0.7"].into_iter().all(admits));
+        assert!(
+            ["192.168.1.12", "::1", "100.64.0.7"]
+                .into_iter()
+                .all(admits)
+        );
     }
 }

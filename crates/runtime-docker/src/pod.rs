@@ -605,6 +605,9 @@ impl PodWorker {
             .running_sandbox(&docker, &sandbox)
             .await
             .map_err(create_error)?;
+        if !sandbox.namespaces.host_network {
+            watch::check::warn_if_unreachable(&self.shared, &spec.id);
+        }
         let parent = resize::parent(self.uid.clone(), sandbox_id.clone(), spec.limits.shared)
             .await
             .map_err(create_error)?;

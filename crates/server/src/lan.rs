@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 
 use coracle_api::Status;
-use coracle_engine::{ClusterRecord, Published as _};
 use coracle_engine::membership::shared_address::holder;
+use coracle_engine::{ClusterRecord, Published as _};
 use coracle_peers::lan::{LanReport, Obstacle};
 use coracle_routes::types::{ClusterAddress, TrustedNetworks};
 use coracle_why::{Member, Role};

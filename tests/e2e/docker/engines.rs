@@ -10,6 +10,7 @@ use crate::tests;
 tests! {
     a_restarted_engine_gets_its_pods_back_and_wasm_is_unaffected: [Docker, OwnDocker],
     clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster: [Docker, OwnDocker, Members(3)],
+    without_the_host_network_apply_warns_of_an_engine_in_another_network: [Docker, OwnDocker],
 }
 
 fn condition<'a>(node: &'a Value, kind: &str) -> Option<&'a Value> {
@@ -198,4 +199,24 @@ fn clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster() {
     kept.coracle(&["down", "--data-dir", "data"]).ok();
     assert_eq!(kept_node.leftovers(), Vec::<String>::new());
     drop((next, living));
+}
+
+fn without_the_host_network_apply_warns_of_an_engine_in_another_network() {
+    let engine = Engine::new(None);
+    let docker = Docker::at(&engine.host());
+    let cluster = Cluster::with(&Options {
+        arguments: &["--name", &docker.node, "--docker", docker.socket()],
+        memory: true,
+        ..Options::default()
+    });
+    cluster.write(
+        "pod.yaml",
+        "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {terminationGracePeriodSeconds: 0,
+          containers: [{name: main, image: 'coracle.test/busybox:1', command: [sleep, '100000']}]}}",
+    );
+    let ran = cluster.coracle(&["apply", "-f", "pod.yaml", "--wait", "1m"]);
+    assert!(
+        ran.stderr.contains("the Engine has its own network"),
+        "{ran:?}"
+    );
 }

@@ -112,7 +112,9 @@ fn a_cluster_with_an_older_member_gets_no_shared_address() {
     let listen = format!("{}:0", member.ip());
     member.run_program(older, &["up", "--listen", &listen]);
     eventually("the level is recorded", || reports_level(&member, 0, 2));
-    let refusal = member.coracle(&["settings", "--address", "192.0.2.50"]).fails();
+    let refusal = member
+        .coracle(&["settings", "--address", "192.0.2.50"])
+        .fails();
     assert!(refusal.contains("to be upgraded"), "{refusal}");
 }
 

@@ -1,11 +1,12 @@
-//! Prints the nodes' warnings about a `VOLUME` that a pod does not mount. Only a node is sure to
-//! see the image, so they exist once the pod has started.
+//! Prints the nodes' warnings about a `VOLUME` that a pod does not mount, and about ports that
+//! cannot be reached. Only a node can tell, so they exist once the pod has started.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle::Applied;
 use coracle::cli::UNMOUNTED_VOLUME;
 use coracle_api::json::{items, text};
+use coracle_api::phrases::CONTAINERS_FAIL;
 
 use super::object::{Object, collection};
 use crate::connection::Connection;
@@ -46,7 +47,7 @@ pub(super) async fn warn(connection: &Connection, namespace: &str, workloads: &[
     let Ok(path) = collection("Event", namespace) else {
         return;
     };
-    let path = format!("{path}?fieldSelector=reason%3D{UNMOUNTED_VOLUME}");
+    let path = format!("{path}?fieldSelector=type%3DWarning");
     // The objects have been applied, even if this user may not read Events.
     let events = connection.get(&path).await.unwrap_or_default();
     let mut printed = BTreeSet::new();
@@ -54,7 +55,12 @@ pub(super) async fn warn(connection: &Connection, namespace: &str, workloads: &[
         let subject = &event["involvedObject"];
         let name = text(subject, "name");
         let message = text(event, "message");
-        if workloads.iter().any(|workload| name.starts_with(workload))
+        let is_relevant = match text(event, "reason") {
+            "SettingIgnored" => message.contains(CONTAINERS_FAIL),
+            reason => reason == UNMOUNTED_VOLUME,
+        };
+        if is_relevant
+            && workloads.iter().any(|workload| name.starts_with(workload))
             && !printed.contains(message)
             && let Ok(object) = Object::new("Pod", namespace, name)
             && let Ok(Some(pod)) = object.find(connection).await

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::answer::{Answered, answer, answer_immediately, invalid};
 use super::message::Transport;
-use crate::dialer::owner_at;
 use crate::DataPlane;
+use crate::dialer::owner_at;
 
 /// The maximum number of UDP queries that wait for an upstream resolver. Further queries are
 /// dropped, and clients retry.
@@ -65,11 +65,16 @@ impl Server {
     pub fn serve(self, plane: Arc<DataPlane>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let closed = plane.shutdown.clone();
-let exposure = Arc::clone(&plane.exposure);
-let bound = self.address().ok();
-let admits = move |client| bound.is_some_and(|bound| exposure.admits_datagram(client, bound));
-let datagrams =
-                serve_datagrams(Arc::clone(&plane), Arc::new(self.datagrams), closed.clone(), admits);
+            let exposure = Arc::clone(&plane.exposure);
+            let bound = self.address().ok();
+            let admits =
+                move |client| bound.is_some_and(|bound| exposure.admits_datagram(client, bound));
+            let datagrams = serve_datagrams(
+                Arc::clone(&plane),
+                Arc::new(self.datagrams),
+                closed.clone(),
+                admits,
+            );
             // UDP gets its own task, so that a datagram does not also poll the TCP listener.
             let datagrams = coracle_os::task::spawn(datagrams);
             serve_connections(plane, self.connections, closed).await;
@@ -97,7 +102,7 @@ pub(crate) async fn serve_datagrams(
     plane: Arc<DataPlane>,
     socket: Arc<UdpSocket>,
     closed: CancellationToken,
-admits: impl Fn(SocketAddr) -> bool,
+    admits: impl Fn(SocketAddr) -> bool,
 ) {
     let permits = Arc::new(Semaphore::new(QUERIES_MAX));
     let mut buffer = vec![0; QUERY_BYTES_MAX];
@@ -110,7 +115,9 @@ admits: impl Fn(SocketAddr) -> bool,
         let Ok((length, client)) = received else {
             continue;
         };
-if !admits(client) { continue; }
+        if !admits(client) {
+            continue;
+        }
         let owner = owner_at(&plane, client.ip());
         match answer_immediately(&plane, &buffer[..length], Transport::Udp, &owner) {
             // If the send buffer is full, drop the response. UDP clients retry.
@@ -149,7 +156,10 @@ async fn serve_connections(
         }
     };
     let owner = Owner::new("listener", "", "dns");
-    plane.exposure.accept(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
+    plane
+        .exposure
+        .accept(&listener, CONNECTIONS_MAX, owner, &closed, serve)
+        .await;
 }
 
 /// Answers the queries on one connection until it closes. Each message has a two-byte length

@@ -101,11 +101,14 @@ impl Lan {
         if !self.network.peer_table.others(self.network.me).is_empty() {
             let known = self.known.lock().clone();
             let present = self.local_networks();
-self.stay.lock().update(SystemTime::now(), &present);
-for network in present {
+            self.stay.lock().update(SystemTime::now(), &present);
+            for network in present {
                 let id = identify(&network);
                 let is_certain = SEES_ROUTERS || self.stay.lock().contains(&network);
-if known.as_ref().is_none_or(|known| is_certain && known.contains(&id)) {
+                if known
+                    .as_ref()
+                    .is_none_or(|known| is_certain && known.contains(&id))
+                {
                     self.remember_or_warn(&network, &id);
                     open.push(network);
                 } else {
@@ -124,7 +127,7 @@ if known.as_ref().is_none_or(|known| is_certain && known.contains(&id)) {
     }
 
     fn remember(&self, network: &LocalNetwork, id: &NetworkId) -> Result<(), coracle_disk::Error> {
-self.stay.lock().insert(network);
+        self.stay.lock().insert(network);
         let mut known = self.known.lock();
         let before = known.clone();
         known.get_or_insert_default().insert(id);
@@ -150,8 +153,8 @@ self.stay.lock().insert(network);
             }
         }
         let present = others + usize::from(voters.contains(&self.network.me));
-let looks_known = self.known.lock().as_ref().is_some_and(|it| it.contains(id));
-present * 2 > voters.len() || (looks_known && others > 0)
+        let looks_known = self.known.lock().as_ref().is_some_and(|it| it.contains(id));
+        present * 2 > voters.len() || (looks_known && others > 0)
     }
 }
 
@@ -206,7 +209,10 @@ mod tests {
         let own = Ipv4Addr::new(192, 168, 1, 12);
         let home = [LocalNetwork {
             interface: "en0".into(),
-            range: Range { network: own, prefix: 24 },
+            range: Range {
+                network: own,
+                prefix: 24,
+            },
             own: vec![own.into()],
         }];
         let lasts = |gap: Duration, present: &[LocalNetwork]| {

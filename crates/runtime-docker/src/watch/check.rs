@@ -9,7 +9,7 @@ use std::time::Duration;
 use bollard::Docker;
 use coracle_api::Uid;
 use coracle_api::phrases::CONTAINERS_FAIL;
-use coracle_runtime::{ByteStream, RuntimeError, RuntimeEvent, RuntimeKind};
+use coracle_runtime::{ByteStream, ContainerId, RuntimeError, RuntimeEvent, RuntimeKind};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -64,6 +64,25 @@ pub(crate) async fn passed(shared: &Shared, pod: &Uid) -> Result<(), DockerError
     let waited = shared.while_wanted(pod, waiting).await?;
     waited.map_err(|_| DockerError::CheckPending)?;
     shared.check.ensure_not_failed()
+}
+
+/// Warns the owner of a new container if a node without the check cannot reach it. It still runs,
+/// because it may need no network.
+pub(crate) fn warn_if_unreachable(shared: &Shared, id: &ContainerId) {
+    if shared.options.check.is_none()
+        && let Err(cause) = find_bridge(&shared.options)
+    {
+        shared.emit(RuntimeEvent::SettingIgnored {
+            id: id.clone(),
+            message: format!("The ports of {CONTAINERS_FAIL}: {cause}"),
+        });
+    }
+}
+
+/// Call this while a container is on the bridge, because Podman has it only then.
+fn find_bridge(options: &DockerOptions) -> Result<(), DockerError> {
+    let index = nix::net::if_::if_nametoindex(options.bridge().as_str());
+    index.map(drop).map_err(|_| DockerError::OtherNetwork)
 }
 
 /// Returns the name of the check's container.
@@ -158,11 +177,6 @@ async fn start(
         mounts: Vec::new(),
         has_stdin: false,
     };
-    // Podman has a bridge only while a container is on it.
-    let find_bridge = || {
-        nix::net::if_::if_nametoindex(options.bridge().as_str())
-            .map_err(|_| DockerError::OtherNetwork)
-    };
     if let Some(arguments) = arguments {
         let mut started = helper::start_in(docker, &name, bare.clone(), arguments).await;
         if started.is_err() {
@@ -171,13 +185,13 @@ async fn start(
             started = helper::start_in(docker, &name, bare.clone(), arguments).await;
         }
         match started {
-            Ok(helper) => return find_bridge().map(|_| Some(helper)),
+            Ok(helper) => return find_bridge(options).map(|()| Some(helper)),
             Err(error) => tracing::info!(%error, "the Engine runs no helper on the bridge"),
         }
     }
     super::remove(docker, &name).await;
     let id = pod::start_sandbox(docker, &name, bare.body(&[])).await?;
-    let found = find_bridge();
+    let found = find_bridge(options);
     super::remove(docker, &id).await;
-    found.map(|_| None)
+    found.map(|()| None)
 }

@@ -14,7 +14,9 @@ use crate::terminal::note;
 
 pub(super) async fn check(connection: &Connection) -> Result<()> {
     let Ok(nodes) = connection.get("/api/v1/nodes").await else {
-        note("The nodes cannot be listed. If one runs an older Coracle, it ignores parts of this project.");
+        note(
+            "The nodes cannot be listed. If one runs an older Coracle, it ignores parts of this project.",
+        );
         return Ok(());
     };
     let older = older_nodes(&nodes);
@@ -31,7 +33,8 @@ fn older_nodes(nodes: &Value) -> Vec<&str> {
     let is_older = |node: &&Value| {
         let has_role = |role: &str| Node(node).metadata().labels().get(role).is_some();
         // The fast failover came with the same version. Fake nodes lack it, but have no role.
-        (has_role(CONTROL_PLANE_ROLE) || has_role(WORKER_ROLE)) && !is_declared(node, FEATURE_FAST_FAILOVER)
+        (has_role(CONTROL_PLANE_ROLE) || has_role(WORKER_ROLE))
+            && !is_declared(node, FEATURE_FAST_FAILOVER)
     };
     let older = items(nodes, "items").iter().filter(is_older);
     older.map(|node| Node(node).metadata().name()).collect()
@@ -45,9 +48,7 @@ mod tests {
 
     #[test]
     fn older_members_and_workers_are_named_but_fake_nodes_are_not() {
-        let node = |name: &str, label: &str, features: &[&str]| {
-            json!({"metadata": {"name": name, "labels": {label: ""}}, "status": {"declaredFeatures": features}})
-        };
+        let node = |name: &str, label: &str, features: &[&str]| json!({"metadata": {"name": name, "labels": {label: ""}}, "status": {"declaredFeatures": features}});
         let nodes = json!({"items": [
             node("upgraded", CONTROL_PLANE_ROLE, &[FEATURE_FAST_FAILOVER]),
             node("member", CONTROL_PLANE_ROLE, &[]),
