@@ -95,6 +95,9 @@ pub(crate) enum Via {
     Inside(String),
     /// Through a node port or an external address, on this node. `externalTrafficPolicy` applies.
     Outside(String),
+    /// Through the shared address, which this node holds. Clients cannot choose another node, so
+    /// endpoints on any node qualify.
+    SharedAddress(String),
     /// From the embedding program, or from a pod through an external address. Endpoints on any node
     /// qualify.
     Anyhow,

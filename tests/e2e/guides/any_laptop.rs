@@ -16,6 +16,7 @@ use crate::harness::{Test, eventually};
 use crate::tests;
 
 tests! {
+    the_address_reaches_a_local_service_on_another_machine: [Namespaces, Program("curl"), Members(3)],
     a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted: [Namespaces, Program("curl"), Members(3)],
     ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them: [Namespaces, Program("curl"), Members(3)],
     the_name_leads_to_a_live_member: [Namespaces, Program("avahi-daemon"), Program("curl"), Members(3)],
@@ -23,7 +24,7 @@ tests! {
 }
 
 /// The others need Avahi or minutes, so they run only if the first argument names this module.
-pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(2).0;
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(3).0;
 
 const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
 const ADDRESS: &str = "192.168.1.50";
@@ -64,6 +65,14 @@ fn pinned_to(node: &str, manifest: &str) -> String {
 }
 
 impl Machines {
+    /// Starts three members with a shared address.
+    fn with_address() -> Self {
+        let machines = Self::new();
+        follow_on(&machines, GUIDE.split_once("## 3.").unwrap().0);
+        machines.run(0, &format!("coracle settings --address {ADDRESS}")).ok();
+        machines
+    }
+
     /// Starts three members without a shared address. `kitchen` runs a web server behind an Ingress.
     fn serve_web(&self) {
         follow_on(self, GUIDE.split_once("## 3.").unwrap().0);
@@ -241,6 +250,18 @@ fn a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted() {
     eventually("no machine has the address", || {
         machines.holders().pop().map_or(Ok(()), Err)
     });
+}
+
+fn the_address_reaches_a_local_service_on_another_machine() {
+    let machines = Machines::with_address();
+    // Whichever machine holds the address, it lacks one of these pods.
+    for (node, port) in [("desk", SINGLE), ("laptop", PINNED)] {
+        let local = "type: NodePort\n  externalTrafficPolicy: Local";
+        let manifest = manifest(node, port).replace("type: NodePort", local);
+        machines.apply(&pinned_to(node, &manifest));
+        eventually(&format!("the pod on {node} answers"), || machines.visit(ADDRESS, port));
+        machines.visit("192.168.1.12", port).unwrap_err();
+    }
 }
 
 /// Avahi's daemon on the fourth machine, with a `/run` of its own.

@@ -207,7 +207,7 @@ impl Service {
         let (policy, node) = match via {
             Via::Inside(node) => (&self.spec.internal_traffic_policy, node),
             Via::Outside(node) => (&self.spec.external_traffic_policy, node),
-            Via::Anyhow | Via::Proxy => return None,
+            Via::SharedAddress(_) | Via::Anyhow | Via::Proxy => return None,
         };
         (policy.as_deref() == Some("Local")).then_some(node.as_str())
     }
@@ -439,7 +439,7 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
         return Err(unroutable(name()));
     }
     // A `Local` traffic policy takes precedence over topology hints.
-    if let (None, Via::Inside(node) | Via::Outside(node)) = (confined, &to.via) {
+    if let (None, Via::Inside(node) | Via::Outside(node) | Via::SharedAddress(node)) = (confined, &to.via) {
         prefer_near(view, node, &mut usable);
     }
     let endpoints = usable.into_iter().map(|found| found.endpoint).collect();

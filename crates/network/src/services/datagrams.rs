@@ -209,7 +209,8 @@ pub(super) async fn serve(
     let begin = |ends: Ends, datagram| {
         let client = ends.0.ip();
         if host_port::admits(&behind, client) && plane.exposure.admits(ends.0, ends.1) {
-            let to = Resolved::Service(host_port::target(&plane, &behind, Protocol::Udp, client));
+            let port = host_port::target(&plane, &behind, Protocol::Udp, client, ends.1.ip());
+            let to = Resolved::Service(port);
             flows.begin(
                 &plane,
                 Flow {

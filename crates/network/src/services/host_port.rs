@@ -17,20 +17,28 @@ use crate::dialer::{self, Protocol, ServicePort, Via};
 /// direction.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// Returns the Service port that a client of a listener connects to.
+/// Returns the Service port that a client reaches at the local address `own`.
 pub(super) fn target(
     plane: &DataPlane,
     behind: &PortTarget,
     protocol: Protocol,
     client: IpAddr,
+    own: IpAddr,
 ) -> ServicePort {
+    let view = plane.view();
+    let shared = view.settings().shared_address().map(IpAddr::V4);
+    let via = if shared == Some(own.to_canonical()) {
+        Via::SharedAddress(plane.node.clone())
+    } else {
+        Via::Outside(plane.node.clone())
+    };
     ServicePort {
         service: behind.service.clone(),
         port: behind.port,
         protocol,
         peer: client.to_string(),
-        via: Via::Outside(plane.node.clone()),
-        from: dialer::end_at(plane, &plane.view(), client),
+        via,
+        from: dialer::end_at(plane, &view, client),
     }
 }
 
@@ -50,9 +58,9 @@ pub(super) async fn accept(
     behind: PortTarget,
     closed: CancellationToken,
 ) {
-    let serve = |stream, peer: SocketAddr| {
-        let to =
-            admits(&behind, peer.ip()).then(|| target(&plane, &behind, Protocol::Tcp, peer.ip()));
+    let serve = |stream: Connection, peer: SocketAddr| {
+        let own = stream.socket().local_addr().ok();
+        let to = own.filter(|_| admits(&behind, peer.ip())).map(|own| target(&plane, &behind, Protocol::Tcp, peer.ip(), own.ip()));
         let plane = Arc::clone(&plane);
         let closed = closed.clone();
         async move {
