@@ -152,6 +152,15 @@ impl HttpServer {
         members
     }
 
+    /// Whether other members would keep running without a majority if this one stopped.
+    pub(crate) fn is_needed_for_majority(&self) -> bool {
+        let members = self.member_health();
+        let is_own = |member: &Member| member.id == members.own;
+        let votes = members.items.iter().any(|it| is_own(it) && it.votes);
+        let keeps_running = |it: &Member| !is_own(it) && it.role != Role::Unreachable;
+        votes && members.spare_voters() == Some(0) && members.items.iter().any(keeps_running)
+    }
+
     /// Returns the members' health after probing each one. A member that has just gone silent
     /// delays the result by two seconds.
     pub(crate) async fn probe_members(&self) -> Members {
@@ -188,6 +197,16 @@ impl HttpServer {
         let warnings = self.api.lan_warnings(&items, &reports);
         let mut members = Members::new(own, items);
         members.warnings.extend(warnings);
+        // The summary says that pods keep running, but their clients would lose them.
+        if let Some(address) = self.replica.view().settings().shared_address()
+            && members.items.len() > 1
+            && matches!(members.spare_voters(), None | Some(0))
+        {
+            members.summary = format!(
+                "{} Without a majority, Services answer at each machine's own address, but not at {address}.",
+                members.summary
+            );
+        }
         self.with_state_warnings(members)
     }
 

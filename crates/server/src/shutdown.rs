@@ -51,6 +51,8 @@ enum PeerError {
 pub(crate) struct Stop {
     pub(crate) api: Arc<ApiServer>,
     pub(crate) supervisor: Arc<Supervisor>,
+    /// Whether the other members have no majority without this one.
+    pub(crate) ends_majority: bool,
     pub(crate) is_in_memory: bool,
     pub(crate) user: UserInfo,
 }
@@ -66,8 +68,17 @@ impl Stop {
 
     /// Handles [`PrepareShutdown`].
     pub(crate) async fn prepare(&self) -> Result<StopReport, Status> {
-        self.then_stop(|stop| Box::pin(stop.prepare_process()), CLIENT_WAIT)
-            .await
+        let mut report = self
+            .then_stop(|stop| Box::pin(stop.prepare_process()), CLIENT_WAIT)
+            .await?;
+        if self.ends_majority {
+            report.warnings.push(format!(
+                "without {}, the cluster has no majority; until a voter returns, nothing can be \
+                 changed, and Services answer only at each machine's own address",
+                self.api.data_plane.node
+            ));
+        }
+        Ok(report)
     }
 
     /// Handles [`SaveClaims`]. The member keeps voting for as long as the others may take to save.

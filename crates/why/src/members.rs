@@ -169,7 +169,8 @@ impl Members {
     }
 
     /// How many more voters may fail, or `None` without a majority.
-    fn spare_voters(&self) -> Option<usize> {
+    #[doc(hidden)]
+    pub fn spare_voters(&self) -> Option<usize> {
         let voters = self.items.iter().filter(|member| member.votes);
         let present = voters
             .clone()

@@ -16,6 +16,7 @@ use crate::harness::{Test, eventually};
 use crate::tests;
 
 tests! {
+    the_owner_is_told_that_the_address_ends_with_the_majority: [Namespaces, Program("curl"), Members(3)],
     the_address_reaches_a_local_service_on_another_machine: [Namespaces, Program("curl"), Members(3)],
     a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted: [Namespaces, Program("curl"), Members(3)],
     ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them: [Namespaces, Program("curl"), Members(3)],
@@ -24,7 +25,7 @@ tests! {
 }
 
 /// The others need Avahi or minutes, so they run only if the first argument names this module.
-pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(3).0;
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(4).0;
 
 const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
 const ADDRESS: &str = "192.168.1.50";
@@ -69,7 +70,9 @@ impl Machines {
     fn with_address() -> Self {
         let machines = Self::new();
         follow_on(&machines, GUIDE.split_once("## 3.").unwrap().0);
-        machines.run(0, &format!("coracle settings --address {ADDRESS}")).ok();
+        machines
+            .run(0, &format!("coracle settings --address {ADDRESS}"))
+            .ok();
         machines
     }
 
@@ -259,9 +262,23 @@ fn the_address_reaches_a_local_service_on_another_machine() {
         let local = "type: NodePort\n  externalTrafficPolicy: Local";
         let manifest = manifest(node, port).replace("type: NodePort", local);
         machines.apply(&pinned_to(node, &manifest));
-        eventually(&format!("the pod on {node} answers"), || machines.visit(ADDRESS, port));
+        eventually(&format!("the pod on {node} answers"), || {
+            machines.visit(ADDRESS, port)
+        });
         machines.visit("192.168.1.12", port).unwrap_err();
     }
+}
+
+fn the_owner_is_told_that_the_address_ends_with_the_majority() {
+    let machines = Machines::with_address();
+    let warns_of_stop = |host| {
+        let down = machines.run(host, "coracle down 2>&1").ok();
+        down.contains("the cluster has no majority")
+    };
+    assert!(!warns_of_stop(0));
+    machines.until_prints(1, "coracle status", &format!("but not at {ADDRESS}"));
+    assert!(warns_of_stop(1));
+    assert!(!warns_of_stop(2), "no member is left to be affected");
 }
 
 /// Avahi's daemon on the fourth machine, with a `/run` of its own.

@@ -439,7 +439,9 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
         return Err(unroutable(name()));
     }
     // A `Local` traffic policy takes precedence over topology hints.
-    if let (None, Via::Inside(node) | Via::Outside(node) | Via::SharedAddress(node)) = (confined, &to.via) {
+    if let (None, Via::Inside(node) | Via::Outside(node) | Via::SharedAddress(node)) =
+        (confined, &to.via)
+    {
         prefer_near(view, node, &mut usable);
     }
     let endpoints = usable.into_iter().map(|found| found.endpoint).collect();

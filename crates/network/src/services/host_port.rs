@@ -60,7 +60,9 @@ pub(super) async fn accept(
 ) {
     let serve = |stream: Connection, peer: SocketAddr| {
         let own = stream.socket().local_addr().ok();
-        let to = own.filter(|_| admits(&behind, peer.ip())).map(|own| target(&plane, &behind, Protocol::Tcp, peer.ip(), own.ip()));
+        let to = own
+            .filter(|_| admits(&behind, peer.ip()))
+            .map(|own| target(&plane, &behind, Protocol::Tcp, peer.ip(), own.ip()));
         let plane = Arc::clone(&plane);
         let closed = closed.clone();
         async move {
