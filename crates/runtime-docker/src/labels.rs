@@ -2,6 +2,7 @@
 //! are never touched.
 
 use std::collections::HashMap;
+use std::os::unix::fs::MetadataExt as _;
 
 use coracle_api::Uid;
 use coracle_runtime::{ContainerId, Sandbox};
@@ -24,6 +25,9 @@ pub(crate) const SANDBOX: &str = "coracle.dev/sandbox";
 
 /// Marks a container that mounts a replicated volume, and so cannot outlive this process.
 pub(crate) const REPLICATED: &str = "coracle.dev/replicated";
+
+/// The device and inode of the node's state directory, which differ in a copy of it.
+const STATE_DIRECTORY: &str = "coracle.dev/state-directory";
 
 /// The node for which a container protects its image from removal (`images/pins.rs`).
 pub(crate) const PINNED_FOR: &str = "coracle.dev/pinned-for";
@@ -86,7 +90,19 @@ pub(crate) fn of_container(options: &DockerOptions, sandbox: &Sandbox, id: &Cont
     labels.insert(POD.into(), sandbox.name.clone());
     labels.insert(CONTAINER.into(), id.container.clone());
     labels.insert(INSTANCE.into(), id.instance.to_string());
+    labels.extend(state_directory(options).map(|id| (STATE_DIRECTORY.into(), id)));
     labels
+}
+
+fn state_directory(options: &DockerOptions) -> Option<String> {
+    let found = options.state_dir.as_ref()?.metadata().ok()?;
+    Some(format!("{}:{}", found.dev(), found.ino()))
+}
+
+/// Whether a container mounts the files of another data directory than the node has now.
+pub(crate) fn is_from_other_directory(options: &DockerOptions, labels: &Labels) -> bool {
+    let recorded = labels.get(STATE_DIRECTORY);
+    recorded.is_some() && recorded != state_directory(options).as_ref()
 }
 
 /// Returns a filter that matches all objects of the node, or of one of its pods.

@@ -453,6 +453,20 @@ async fn existing(shared: &Arc<Shared>) -> Vec<ExistingContainer> {
     join_all(ours).await.into_iter().flatten().collect()
 }
 
+/// Says why a container that has outlived the node's last process no longer has its volumes.
+fn volume_loss(options: &DockerOptions, found: &labels::Labels) -> Option<&'static str> {
+    if found.contains_key(labels::REPLICATED) {
+        // A FUSE mount ends with the process that serves it, and a container cannot get another one.
+        Some("the node restarted, which ended the container's mount of a replicated volume")
+    } else if labels::is_from_other_directory(options, found) {
+        Some(
+            "the node restarted on a copy of its data directory, and the container used the original",
+        )
+    } else {
+        None
+    }
+}
+
 async fn adopt(
     shared: &Arc<Shared>,
     docker: bollard::Docker,
@@ -461,9 +475,8 @@ async fn adopt(
     id: ContainerId,
 ) -> Option<ExistingContainer> {
     let state = summary.state?;
-    let mounts_replicated = summary
-        .labels
-        .is_some_and(|found| found.contains_key(labels::REPLICATED));
+    let volume_loss = volume_loss(&shared.options, &summary.labels.unwrap_or_default())
+        .filter(|_| watcher::is_alive(state));
     if state == ContainerSummaryStateEnum::CREATED {
         return None;
     }
@@ -478,19 +491,15 @@ async fn adopt(
         .state
         .and_then(|state| Timestamp::parse(state.started_at.as_deref()?).ok());
     let config = found.config.unwrap_or_default();
-    // A FUSE mount ends with the process that serves it, and a container cannot get another one.
-    let has_lost_volume = watcher::is_alive(state) && mounts_replicated;
-    if has_lost_volume {
+    if volume_loss.is_some() {
         let killing = signal_and_wait(&docker, &docker_id, "SIGKILL".into());
         if tokio::time::timeout(EXISTING_WAIT, killing).await.is_err() {
             // It cannot reach the volume anymore, so its replacement can start beside it.
             tracing::warn!(container = %id, "a container that has lost its volume does not exit");
         }
     }
-    let exit = if has_lost_volume {
-        Some(lost(
-            "the node restarted, which ended the container's mount of a replicated volume",
-        ))
+    let exit = if let Some(cause) = volume_loss {
+        Some(lost(cause))
     } else if watcher::is_alive(state) {
         None
     } else {

@@ -17,6 +17,7 @@ tests! {
     containers_have_the_volumes_permissions_and_neighbors_of_their_pod_spec: [Docker],
     the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change: [Docker],
     a_killed_node_takes_its_containers_over_and_loses_no_line: [Docker],
+    a_container_writes_to_the_copy_once_its_node_starts_on_a_copied_directory: [Docker],
     a_container_that_ignores_sigterm_is_killed_and_a_fork_bomb_is_contained: [Docker],
     a_policy_reports_that_it_is_not_enforced_on_a_bridge_without_the_host_network: [Docker],
     containers_run_beside_wasm_and_without_an_engine_wasm_runs_alone: [Docker],
@@ -560,6 +561,37 @@ fn a_killed_node_takes_its_containers_over_and_loses_no_line() {
     }
     assert!(cluster.signal("INT").success());
     assert_eq!(docker.leftovers(), Vec::<String>::new());
+}
+
+fn a_container_writes_to_the_copy_once_its_node_starts_on_a_copied_directory() {
+    let docker = Docker::new();
+    let mut cluster = up(&docker, false);
+    cluster.apply("apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {name: data}\nspec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}");
+    let spec =
+        json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]});
+    let mounts = json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}]});
+    let script = "touch /data/row; echo written; while true; do touch /data/row; sleep 0.1; done";
+    create(&cluster, &pod("writer", script, &spec, &mounts));
+    logs(&cluster, "writer", |text| text.contains("written"));
+    let claim = cluster.get("/api/v1/namespaces/default/persistentvolumeclaims/data");
+    let volume = claim["spec"]["volumeName"].as_str().unwrap();
+    cluster.signal("KILL");
+
+    let original = cluster.path("original");
+    let copy = cluster.data_dir();
+    std::fs::rename(&copy, &original).unwrap();
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .args([&original, &copy])
+        .status();
+    assert!(copied.unwrap().success());
+    let row = copy.join("volumes").join(volume).join("row");
+    std::fs::remove_file(&row).unwrap();
+
+    cluster.start(&["--docker", "/var/run/docker.sock"]);
+    eventually("the container writes to the copy", || {
+        row.metadata().map_err(|error| error.to_string())
+    });
 }
 
 fn a_container_that_ignores_sigterm_is_killed_and_a_fork_bomb_is_contained() {
