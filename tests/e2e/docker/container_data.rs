@@ -51,7 +51,12 @@ pub(super) fn coracle(cluster: &Cluster, line: &str) -> CommandOutput {
 #[track_caller]
 pub(super) fn until_rows_are(cluster: &Cluster, rows: &str) {
     eventually("the database prints its rows", || {
-        let log = cluster.logs(&cluster.names("pods")[0]);
+        // A replaced pod may be gone before its log is read.
+        let pods = cluster.names("pods");
+        let [pod] = &pods[..] else {
+            return Err(format!("{pods:?}"));
+        };
+        let log = cluster.logs(pod);
         if log.trim() == rows { Ok(()) } else { Err(log) }
     });
 }

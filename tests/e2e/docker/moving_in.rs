@@ -20,18 +20,27 @@ tests! {
     a_one_off_command_outlasts_an_apply_but_not_its_project: [Compose],
 }
 
+/// Builds an image that no other test has. The tests share an Engine, and deleting a project
+/// removes the tag that it gave its image.
+fn own_image(docker: &Docker, test: &str) -> String {
+    let name = format!("coracle.test/{test}:1");
+    docker.image(&name, &format!("echo {test}"));
+    name
+}
+
 /// Writes a project whose service adds a row to `/data/rows`, and prints that file in one line.
-fn write_database(cluster: &Cluster, source: &str, row: &str, volumes: Value) {
+fn write_database(cluster: &Cluster, image: &str, source: &str, row: &str, volumes: Value) {
     let script = format!(
         "trap exit TERM; echo {row} >>/data/rows; echo $$(cat /data/rows); sleep 9999 & wait"
     );
-    let db = json!({"image": IMAGE, "user": "33", "command": ["sh", "-c", script], "volumes": [format!("{source}:/data")]});
+    let db = json!({"image": image, "user": "33", "command": ["sh", "-c", script], "volumes": [format!("{source}:/data")]});
     let project = json!({"name": "default", "services": {"db": db}, "volumes": volumes});
     cluster.write("compose.yaml", &project.to_string());
 }
 
 fn a_named_volume_is_imported_once_and_keeps_owners_and_links() {
     let docker = Docker::new();
+    let image = own_image(&docker, "named-volume");
     let cluster = cluster_on(&docker);
     let name = &docker.node;
     let label = format!("--label=coracle.dev/node={name}");
@@ -56,14 +65,20 @@ fn a_named_volume_is_imported_once_and_keeps_owners_and_links() {
     );
     docker.run(&["exec", name, "sh", "-ec", &fill]).ok();
     let volumes = json!({"data": {"name": name, "external": true}});
-    write_database(&cluster, "data", "one", volumes);
+    write_database(&cluster, &image, "data", "one", volumes);
     check_refusal(&cluster, APPLY, &format!("the container {name} writes to"));
     docker.run(&["rm", "-f", name]).ok();
 
     coracle(&cluster, APPLY).ok();
     until_rows_are(&cluster, "years one");
     coracle(&cluster, "delete -f compose.yaml").ok();
-    write_database(&cluster, "data", "two", json!({"data": {"name": name}}));
+    write_database(
+        &cluster,
+        &image,
+        "data",
+        "two",
+        json!({"data": {"name": name}}),
+    );
     coracle(&cluster, APPLY).ok();
     until_rows_are(&cluster, "years one two");
     coracle(&cluster, "delete -f compose.yaml").ok();
@@ -73,16 +88,17 @@ fn a_named_volume_is_imported_once_and_keeps_owners_and_links() {
 
 fn an_imported_directory_pins_nothing_and_its_original_stays() {
     let docker = Docker::new();
+    let image = own_image(&docker, "imported-directory");
     let cluster = cluster_on(&docker);
     fs::create_dir(cluster.path("db")).unwrap();
     cluster.write("db/rows", "years\n");
     fs::set_permissions(cluster.path("db/rows"), fs::Permissions::from_mode(0o666)).unwrap();
-    write_database(&cluster, "./db", "one", json!({}));
+    write_database(&cluster, &image, "./db", "one", json!({}));
     let applied = coracle(&cluster, APPLY);
     assert!(applied.stderr.contains(" --import ./db"), "{applied:?}");
     until_rows_are(&cluster, "years one");
 
-    write_database(&cluster, "./db", "two", json!({}));
+    write_database(&cluster, &image, "./db", "two", json!({}));
     coracle(&cluster, &format!("{APPLY} --import ./db")).ok();
     until_rows_are(&cluster, "years one two");
     let again = coracle(&cluster, APPLY).ok();
@@ -96,7 +112,7 @@ fn an_imported_directory_pins_nothing_and_its_original_stays() {
         "years\none\n"
     );
 
-    write_database(&cluster, "./other", "three", json!({}));
+    write_database(&cluster, &image, "./other", "three", json!({}));
     check_refusal(&cluster, APPLY, "instead of its files in the claim");
     coracle(&cluster, "delete -f compose.yaml").ok();
 }

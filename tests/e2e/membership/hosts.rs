@@ -911,7 +911,7 @@ fn a_machine_that_lost_its_data_joins_again_and_takes_its_old_name_and_vote() {
         .hosts
         .on(2, &crate::harness::program(worker.directory()));
     let command = format!("{join} --name host-2 --worker");
-    worker.begin(program, &Vec::from_iter(command.split(' ').skip(1)));
+    worker.begin(program, &command.split(' ').skip(1).collect::<Vec<_>>());
     eventually("a worker is told who can give it the name", || {
         let output = worker.output();
         let has_advice = output.contains("coracle members remove 3");
