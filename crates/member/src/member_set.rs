@@ -100,11 +100,20 @@ impl MemberSet {
 
     /// Creates or updates the member list's records for the members in this process.
     pub(crate) async fn list_members(&self) -> ClusterResult<()> {
-        let network = self.process.peers.network();
-        if self.process.is_single() && network.is_none() {
+        if self.process.is_single() && self.process.peers.network().is_none() {
             return Ok(());
         }
         for id in self.process.members() {
+            self.list_member(id).await?;
+        }
+        Ok(())
+    }
+
+    async fn list_member(&self, id: MemberId) -> ClusterResult<()> {
+        /// The write conflicts if the member publishes its addresses at the same time.
+        const ATTEMPTS: usize = 5;
+        let network = self.process.peers.network();
+        for _ in 0..ATTEMPTS {
             let server = self.server();
             let view = server.replica.view();
             let address = self.process.addresses.read().get(&id).copied();
@@ -131,11 +140,15 @@ impl MemberSet {
                 Some(found) if *found != record => record.update(&view),
                 Some(_) => None,
             };
-            if let Some(transaction) = transaction {
-                // An earlier start may have added the record already.
-                server.replica.propose(transaction).await.map(drop)?;
+            let Some(transaction) = transaction else {
+                return Ok(());
+            };
+            if server.replica.propose(transaction).await?.is_ok() {
+                return Ok(());
             }
         }
+        // The member must start all the same, or nobody could remove the cause.
+        tracing::warn!("cannot update this member's record in the list of members");
         Ok(())
     }
 

@@ -71,7 +71,8 @@ impl Session<'_> {
             let voters = listed.iter().filter(|it| it["votes"] == true).count();
             // Two voters are only a stage on the way to one or three.
             let voters_wanted = if listed.len() == 3 { 3 } else { 1 };
-            if listed.len() != self.members().len() || voters != voters_wanted {
+            let lacks_name = listed.iter().any(|it| it["name"] == "");
+            if listed.len() != self.members().len() || lacks_name || voters != voters_wanted {
                 return Err(Kind::Stuck.because(format!("the members are {}", Value::from(listed))));
             }
             for machine in &mut self.machines {
