@@ -363,7 +363,11 @@ fn a_database_is_restored_only_from_a_directory_that_has_its_file() {
     sql("CREATE TABLE t AS SELECT 'tea' AS a").ok();
 
     sql("--export=files/orders.db").ok();
-    assert!(restore().fails().contains("has no database.sqlite"));
+    assert!(
+        restore()
+            .fails()
+            .contains("no SQLite file named database.sqlite")
+    );
 
     sql("--export=files/database.sqlite").ok();
     sql("DROP TABLE t").ok();
