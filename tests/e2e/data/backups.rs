@@ -19,6 +19,7 @@ tests! {
     scheduled_backups_are_pruned_and_a_lost_directory_is_reported: [],
     no_command_creates_the_directory_of_its_output_file: [],
     a_dash_is_standard_output: [],
+    a_machine_can_join_a_cluster_that_was_restored_under_another_name: [Members(2)],
 }
 
 const SHOP: &str = "
@@ -392,4 +393,18 @@ fn a_command_fails_if_its_output_is_lost_but_not_if_its_reader_has_left() {
         drop(reader);
         assert_eq!(exit_code(writer.into()), Some(0), "{line}");
     }
+}
+
+fn a_machine_can_join_a_cluster_that_was_restored_under_another_name() {
+    let mut cluster = cluster_on_node_a();
+    let address = cluster.address();
+    run(&cluster, "snapshot save backup").ok();
+    assert!(cluster.signal("INT").success());
+    fs::rename(cluster.data_dir(), cluster.path("lost")).unwrap();
+    run(&cluster, "snapshot restore backup --data-dir data").ok();
+
+    cluster.start(&["--name", "new", "--listen", &address]);
+    let status = cluster.get("/coracle/v1/status");
+    assert_eq!(status["members"]["items"][0]["name"], "new");
+    drop(cluster.joined(&token(&cluster), &["--name", "second"]));
 }
