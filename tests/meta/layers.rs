@@ -571,10 +571,6 @@ const PROPOSERS: &[(&str, &str)] = &[
         "delete_nodes",
         "answers a member controller, whose queue retries",
     ),
-    (
-        "list_members",
-        "runs once at a start; a conflict means that the record exists",
-    ),
     ("publish", "writes an admin token without a precondition"),
     (
         "publish_addresses",

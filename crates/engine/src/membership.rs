@@ -9,6 +9,7 @@ pub mod join_token;
 pub mod known_networks;
 pub(crate) mod members;
 mod peer_table;
+pub mod registration;
 pub mod removed_node;
 pub mod role_change;
 pub mod shared_address;

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use coracle_api::typed::Pod;
 use coracle_api::{Request, Response};
+use coracle_engine::membership::registration::Register;
 use coracle_engine::{MemberRecord, NodeSetInput, Wants};
 use coracle_raft::MemberId;
 use coracle_runtime::ContainerId;
@@ -100,55 +101,25 @@ impl MemberSet {
 
     /// Creates or updates the member list's records for the members in this process.
     pub(crate) async fn list_members(&self) -> ClusterResult<()> {
-        if self.process.is_single() && self.process.peers.network().is_none() {
+        let network = self.process.peers.network();
+        if self.process.is_single() && network.is_none() {
             return Ok(());
         }
         for id in self.process.members() {
-            self.list_member(id).await?;
-        }
-        Ok(())
-    }
-
-    async fn list_member(&self, id: MemberId) -> ClusterResult<()> {
-        /// The write conflicts if the member publishes its addresses at the same time.
-        const ATTEMPTS: usize = 5;
-        let network = self.process.peers.network();
-        for _ in 0..ATTEMPTS {
-            let server = self.server();
-            let view = server.replica.view();
             let address = self.process.addresses.read().get(&id).copied();
-            let found = MemberRecord::find(&view, id);
-            let mut record = MemberRecord {
+            let record = MemberRecord {
                 id,
                 name: self.process.name_of(id),
                 addresses: match (network, address) {
                     (Some(_), Some(address)) => presence::advertised_for(address),
                     (_, address) => address.iter().map(ToString::to_string).collect(),
                 },
-                wants: found.as_ref().map_or(Wants::Voter, |found| found.wants),
+                wants: Wants::Voter,
                 identity: network
                     .map_or_else(String::new, |network| network.credentials.identity()),
             };
-            if let Some(found) = found.as_ref().filter(|_| record.addresses.is_empty()) {
-                // A machine without a network keeps its recorded addresses.
-                record.addresses.clone_from(&found.addresses);
-            }
-            // The stored record can be stale: it describes another machine after a restore or
-            // recovery, and has the old address after a start at a new one.
-            let transaction = match &found {
-                None => record.create(&view),
-                Some(found) if *found != record => record.update(&view),
-                Some(_) => None,
-            };
-            let Some(transaction) = transaction else {
-                return Ok(());
-            };
-            if server.replica.propose(transaction).await?.is_ok() {
-                return Ok(());
-            }
+            self.server().replica.update(Register(record)).await?;
         }
-        // The member must start all the same, or nobody could remove the cause.
-        tracing::warn!("cannot update this member's record in the list of members");
         Ok(())
     }
 
