@@ -10,8 +10,9 @@ set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
-seen=$(for version in 2.40.1 5.5.1; do
-  micromamba create --quiet --yes --prefix "$dir/$version" --channel conda-forge "docker-compose=$version" >/dev/null
+seen=$(for package in docker-compose==2.40.1 docker-compose==5.5.1; do
+  version=${package#*==}
+  micromamba create --quiet --yes --prefix "$dir/$version" --channel conda-forge "$package" >/dev/null
   for flag in false true; do
     echo "services: {a: {image: a, volumes: [{type: bind, source: /a, target: /a, bind: {create_host_path: $flag}}]}}" >compose.yaml
     [[ $("$version/bin/docker-compose" -p finding config) != *"bind: {}"* ]] || echo "$version prints bind: {} for $flag"
