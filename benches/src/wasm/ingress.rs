@@ -52,7 +52,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     alternate(report, &mut routes).await?;
     let [alone, ours, theirs] = &routes;
     // An Ingress that cost nothing would reach the node port's ratio.
-    for (route, target) in [(ours, Target::AtLeast(1.45)), (alone, Target::None)] {
+    for (route, target) in [(ours, Target::AtLeast(1.5)), (alone, Target::None)] {
         let what = format!("  {} beside nginx", route.what);
         report.figure(&what, route.speed_beside(theirs), "times", target);
     }

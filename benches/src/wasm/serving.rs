@@ -110,7 +110,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let directory = tempfile::tempdir()?;
     let node = Node::up(&program::named(program::MEASURED)?, directory.path(), &[]).await?;
     let native = Server::native()?;
-    let services = [(2, &guests.hello2, 2.1), (3, &guests.hello3, 1.45)];
+    let services = [(2, &guests.hello2, 2.3), (3, &guests.hello3, 1.6)];
     for ((version, module, ratio_min), port) in services.into_iter().zip(NODE_PORTS) {
         serve_module(&node, &format!("hello{version}"), module, port).await?;
         let wasmtime = Server::wasmtime(module)?;
