@@ -18,9 +18,18 @@ sha256() {
   if command -v sha256sum >/dev/null; then sha256sum; else shasum -a 256; fi | cut -d' ' -f1
 }
 
+quoted() {
+  printf "'%s'" "$(printf %s "$1" | sed "s/'/'\\\\''/g")"
+}
+
 main() {
   url=${CORACLE_DOWNLOAD_URL:-@DOWNLOADS@}
   prefix=${CORACLE_PREFIX:-$HOME/.local}
+  # The shell leaves a tilde in quotes as it is, and a relative directory is of no use on the path.
+  case $prefix in
+    /*) ;;
+    *) fail "CORACLE_PREFIX must start with a slash, but is $prefix" ;;
+  esac
   case $url in
     *://*) ;;
     *) fail "this installer is not from a published release; set CORACLE_DOWNLOAD_URL to the URL of the packages" ;;
@@ -44,11 +53,12 @@ main() {
   version=$("$work/$name/coracle" --version) || fail "the binary does not run here; it needs glibc 2.34 or macOS 11"
   mkdir -p "$prefix/share"
   cp -R "$work/$name/share/." "$prefix/share/"
+  [ ! -e "$prefix/bin/coracle" ] || echo "A running member keeps its version until you restart it."
   mv -f "$work/$name/coracle" "$prefix/bin/"
 
   echo "Installed $version in $prefix/bin. To start a cluster with an example, run:"
-  [ "$(command -v coracle)" = "$prefix/bin/coracle" ] || echo "  export PATH=\"$prefix/bin:\$PATH\""
-  echo "  coracle up -f \"$prefix/share/doc/coracle/examples/web\""
+  [ "$(command -v coracle)" = "$prefix/bin/coracle" ] || printf '%s\n' "  export PATH=$(quoted "$prefix/bin"):\"\$PATH\""
+  printf '%s\n' "  coracle up -f $(quoted "$prefix/share/doc/coracle/examples/web")"
 }
 
 # If the download of this script breaks off, nothing runs.

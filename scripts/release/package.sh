@@ -35,9 +35,10 @@ esac
 
 # `share` fits below /usr, ~/.local and a virtual environment.
 documents() {
-  install -m 644 -Dt share/doc/coracle "$TOP"/{README.md,CHANGELOG.md,LICENSE}
-  install -m 644 -Dt share/doc/coracle/examples/web "$TOP"/examples/web/*
-  cp -r "$TOP/docs" share/doc/coracle
+  mkdir -p share/doc/coracle
+  # The pages link to each other, and the guides use the examples.
+  git -C "$TOP" -c tar.umask=022 archive HEAD '*.md' LICENSE docs examples benches/ratios.svg crates/cli/images/web.wasm |
+    tar -xC share/doc/coracle
   (cd "$TOP" && "$HERE/licenses.py" "$target") >share/doc/coracle/THIRD-PARTY-LICENSES
 }
 

@@ -33,7 +33,9 @@ try_installer() {
   cp "$packages/coracle-$target.sha256" "$site/damaged"
   head -c 1000 "$packages/coracle-$target.tar.gz" >"$site/damaged/coracle-$target.tar.gz"
 
+  if as_user "$install=$downloads CORACLE_PREFIX='~/tools' sh"; then fail "the installer accepts a relative prefix"; fi
   as_user "$install=$downloads sh"
+  as_user "cd .local/share/doc/coracle; ls SECURITY.md examples/todo/Cargo.toml crates/cli/images/web.wasm"
   # A failed upgrade must leave the installed version working.
   if refusal=$(as_user "$install=$repository/damaged sh" 2>&1); then fail "the installer accepts a damaged archive"; fi
   grep 'does not match its checksum' <<<"$refusal"
