@@ -198,6 +198,8 @@ fn a_member_that_stops_hands_over_its_claim_and_its_copy_is_rebuilt_after_its_re
     until_printed(&a, &["why", "pvc/notes"], cause);
     until_printed(&a, &["volume", "list"], "c (stopped)");
     until_printed(&a, &["status"], "Node c was shut down.");
+    let warning = c.coracle(&["status"]).stderr;
+    assert!(warning.contains("status of another member"), "{warning}");
     let status = a.coracle(&["status"]).needs_attention("Members");
     a.coracle(&["status", "-o", "json"])
         .needs_attention("Volumes");

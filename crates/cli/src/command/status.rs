@@ -19,7 +19,7 @@ use super::volume::replicated;
 use crate::args::{ClusterSelector, Status};
 use crate::connection::{self, Connection};
 use crate::failure::{WithExitCode, advised};
-use crate::terminal::{Tone, columns, paint, print_documents, print_line};
+use crate::terminal::{Tone, columns, note, paint, print_documents, print_line};
 
 /// The maximum number of node ports shown.
 const PORTS_SHOWN: usize = 8;
@@ -45,12 +45,20 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     let parameters = StatusParameters {
         namespace: status.namespace.clone().unwrap_or_default(),
     };
+    let preferred = connection.server();
     let response = connection.call_unchecked(GetStatus, &parameters, &()).await;
     let what = || format!("no status from {}", connection.server());
     let response = response
         .with_context(what)
         .map_err(|error| advised(error, "`coracle up` starts a member"))?;
     connection::check(&response).with_context(what)?;
+    // Otherwise, the user would take the other member's details for those of this machine.
+    if connection.server() != preferred {
+        note(&format!(
+            "warning: {preferred} does not respond, so this is the status of another member. \
+             If the member has stopped, run `coracle up` on its machine."
+        ));
+    }
     if let Some(output) = status.output {
         // Print the raw JSON, because a newer member may report fields that this binary does not
         // know.
