@@ -37,7 +37,7 @@ export function overviewPage(scope, namespace) {
     return [
       h('div.hero', {}, h('h1', {}, headline(pods, nodes, members, failing)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
       unhealthy.length > 0 && section('Pods that are not healthy', trouble(pods, unhealthy, status.value?.pods?.unhealthy ?? [])),
-      failing.length > 0 && section('Failing workloads and Services', failures(failing)),
+      failing.length > 0 && section('Failing objects', failures(failing)),
       (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),
       atRisk.length > 0 && section('Workloads at risk', workloadRisks(atRisk)),
       replicated.length + risks.length > 0 && section('Volumes', h('div', {}, risks.map((risk) => h('p', {}, quiet(risk))), replicated.length > 0 && copies(replicated))),

@@ -34,6 +34,7 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
     database_in_use(view, claim).or_else(|| Finding::of_finalizers(claim.json())).unwrap_or_else(|| match claim.status().phase() {
         "Bound" => on_lost_node(view, claim)
             .or_else(|| unfinished_restore(view, claim))
+            .or_else(|| failed_directory(view, claim))
             .or_else(|| copies::find(view, claim))
             .unwrap_or_else(|| Finding::healthy(format!("Claim {name} is bound to the volume {volume}."))),
         "Lost" => Finding::failing(format!("Claim {name} has lost its volume {volume}."))
@@ -100,17 +101,39 @@ fn cancel_command(claim: PersistentVolumeClaim<'_>) -> String {
     format!("coracle volume cancel {name}{}", scope(claim.json()))
 }
 
-/// Returns whether a claim is being deleted, or waits for a restore. Its pods may look healthy in
-/// both cases.
+/// Returns whether a claim is being deleted, has lost its files, or waits for a restore. Its pods
+/// may look healthy in each case, or there may be none.
 pub(crate) fn needs_attention(view: &AuthorizedView<'_>, claim: &Object) -> bool {
+    if claim.is_terminating() {
+        return true;
+    }
     let volume = claim.attribute(storage::attribute::VOLUME);
-    let awaits_restore = || {
-        let volume = view.object(PERSISTENT_VOLUMES, "", volume).ok().flatten();
-        volume.is_some_and(|volume| PersistentVolume(&volume).awaits_restore())
+    let Ok(Some(volume)) = view.object(PERSISTENT_VOLUMES, "", volume) else {
+        return PersistentVolumeClaim(&claim.value(None)).status().phase() == "Lost";
     };
+    let volume = PersistentVolume(&volume);
     // The pods of any other claim wait for its restore, and say so.
-    claim.is_terminating()
-        || (PersistentVolumeClaim(&claim.value(None)).is_database() && awaits_restore())
+    let is_database = || PersistentVolumeClaim(&claim.value(None)).is_database();
+    volume.status().reason() == storage::DIRECTORY_FAILED
+        || (volume.awaits_restore() && is_database())
+}
+
+/// Explains a local volume whose node cannot find or create its directory.
+fn failed_directory(
+    view: &AuthorizedView<'_>,
+    claim: PersistentVolumeClaim<'_>,
+) -> Option<Finding> {
+    let volume = view
+        .object(PERSISTENT_VOLUMES, "", claim.spec().volume_name())
+        .ok()??;
+    let status = PersistentVolume(&volume).status();
+    (status.reason() == storage::DIRECTORY_FAILED).then(|| {
+        Finding::failing(format!(
+            "No pod can use claim {}: {}.",
+            claim.metadata().name(),
+            status.message()
+        ))
+    })
 }
 
 /// Explains a local volume whose node is lost or removed. The advice is ordered from the option

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_api::resources::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES};
+use coracle_api::resources::{
+    INGRESSES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES,
+};
 use coracle_api::typed::{AnyObject, Service};
 use coracle_api::{Fields, Object, ObjectKey};
 use coracle_base::Timestamp;
@@ -40,8 +42,8 @@ pub struct Overview {
     pub nodes: Option<HealthSummary>,
     /// The health of the pods. A completed pod counts as healthy.
     pub pods: Option<HealthSummary>,
-    /// The first ten workloads and Services that are failing, unless an unhealthy pod is the cause.
-    /// Claims that are being deleted and databases that wait for a restore come first.
+    /// The first ten claims, workloads, Services and Ingresses that need attention, in that order,
+    /// unless an unhealthy pod is the cause.
     #[serde(default)]
     pub failing: Vec<UnhealthyObject>,
     /// One sentence for each way in which claims depend on a single node, the worst first. It is
@@ -314,8 +316,13 @@ fn failing(view: &AuthorizedView<'_>, namespace: &str) -> Vec<UnhealthyObject> {
                 .filter(move |object| !is_part(object)),
         )
     });
+    // Another controller may serve an Ingress without reporting it, so `Unknown` is no failure.
+    let ingresses = view.list(INGRESSES, namespace).unwrap_or_default();
+    let ingresses = unhealthy(view, ingresses.into_iter().map(AsRef::as_ref))
+        .filter(|examined| examined.finding.verdict == Verdict::Failing);
     let failing = examined
         .filter(|examined| examined.finding.verdict != Verdict::Waiting)
+        .chain(ingresses)
         .filter(|examined| !examined.finding.involved.iter().any(is_shown));
     let claims = view
         .list(PERSISTENT_VOLUME_CLAIMS, namespace)

@@ -12,6 +12,7 @@ use crate::tests;
 tests! {
     postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
     a_guest_finds_its_directory_again_until_the_claim_is_deleted: [],
+    status_names_an_unused_claim_that_has_lost_its_volume: [],
     the_purged_files_of_a_claim_do_not_return_after_a_power_cut: [Root, Cgroups, Program("mkfs.ext4"), Python("fcntl")],
     a_guest_cannot_write_more_than_its_claim_holds_until_the_claim_grows: [],
     a_sub_path_that_leaves_its_volume_is_a_configuration_error: [],
@@ -53,6 +54,32 @@ fn until_event(cluster: &Cluster, sentence: &str) {
     });
 }
 
+#[track_caller]
+fn until_status_complains(cluster: &Cluster, sentence: &str) {
+    eventually(sentence, || {
+        let ran = cluster.coracle(&["status"]);
+        let complains = ran.code == Some(3) && ran.stdout.contains(sentence);
+        complains.then_some(()).ok_or(ran)
+    });
+}
+
+fn status_names_an_unused_claim_that_has_lost_its_volume() {
+    let cluster = Cluster::up();
+    cluster.apply(&format!(
+        "---\n{}\n---\n{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: disk}},
+          spec: {{accessModes: [ReadWriteOnce], capacity: {{storage: 1Gi}}, hostPath: {{path: /srv}}}}}}",
+        CLAIM.replace("accessModes", "storageClassName: '', accessModes")
+    ));
+    let claim = "/api/v1/namespaces/default/persistentvolumeclaims/data";
+    cluster.wait("the claim is bound", claim, |claim| {
+        claim["status"]["phase"] == "Bound"
+    });
+    let deleted = cluster.request("DELETE", "pv/disk", &json!({}));
+    assert_eq!(deleted.code, 200, "{deleted:?}");
+    cluster.patch("pv/disk", json!({"metadata": {"finalizers": null}}));
+    until_status_complains(&cluster, "Claim data has lost its volume disk.");
+}
+
 fn a_guest_finds_its_directory_again_until_the_claim_is_deleted() {
     let mut cluster = Cluster::up();
     cluster.import("coracle.test/marker:1", MARKER);
@@ -84,6 +111,10 @@ fn a_guest_finds_its_directory_again_until_the_claim_is_deleted() {
     cluster.signal("KILL");
     fs::rename(&directory, cluster.path("aside")).unwrap();
     cluster.start(&[]);
+    // No pod is waiting for the claim yet.
+    until_status_complains(&cluster, "No pod can use claim data");
+    let list = cluster.coracle(&["volume", "list"]).ok();
+    assert!(list.contains("its directory is missing"), "{list}");
     start(&cluster, "later", false);
     until_event(&cluster, "it is missing: move it to");
     fs::rename(cluster.path("aside"), &directory).unwrap();

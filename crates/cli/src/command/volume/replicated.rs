@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle_api::storage::RELEASE_COPIES;
+use coracle_api::storage::{DIRECTORY_FAILED, RELEASE_COPIES};
 use coracle_api::typed::{Node, PersistentVolume};
 use coracle_routes::table::ListVolumes;
 use coracle_routes::types::{CopyRecord, CopyState, VolumeRecord};
@@ -135,10 +135,15 @@ fn local_row(volume: &Value) -> Option<[String; 3]> {
     let node = typed.local_node()?;
     let title = claims::name(&volume["spec"]["claimRef"]);
     let capacity = u64::try_from(typed.capacity().units()).unwrap_or_default();
+    let state = if typed.status().reason() == DIRECTORY_FAILED {
+        "its directory is missing or unusable"
+    } else {
+        "the only copy"
+    };
     Some([
         title.unwrap_or_else(|| format!("pv/{}", typed.metadata().name())),
         HumanBytes(capacity).to_string(),
-        format!("{node} (local, the only copy)"),
+        format!("{node} (local, {state})"),
     ])
 }
 
