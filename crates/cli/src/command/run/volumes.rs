@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
 use coracle::cli::{mount_path, unmounted_volumes};
+use coracle_api::Quantity;
 use coracle_api::json::{items, text};
 
 use super::workload::{Existing, Workload};
@@ -96,6 +97,9 @@ impl Workload<'_> {
             !mounts.is_empty() || (options.volume_size.is_none() && options.volume_class.is_none()),
             "--volume-size and --volume-class need --volume, or an image with a VOLUME"
         );
+        for mount in &mounts {
+            self.check_options_fit(&mount.claim, existing)?;
+        }
         let is_implicit = |mount: &&ClaimMount| options.volume.as_ref() != Some(&mount.directory);
         for ClaimMount {
             claim, directory, ..
@@ -110,6 +114,33 @@ impl Workload<'_> {
             note(&format!(
                 "The claim {claim} keeps the image's volume {directory}."
             ));
+        }
+        Ok(())
+    }
+
+    /// Fails if an option asks for a change that an existing claim would not get.
+    fn check_options_fit(&self, claim: &str, existing: &Existing) -> Result<()> {
+        let spec = &existing.claim(claim)["spec"];
+        if spec.is_null() {
+            return Ok(());
+        }
+        let class = text(spec, "storageClassName");
+        if let Some(wanted) = &self.options.volume_class {
+            ensure!(
+                wanted == class,
+                "the claim {claim} already has the class {class:?}, which cannot change; \
+                 leave out --volume-class, and use `coracle volume convert` if a local claim needs copies"
+            );
+        }
+        if let Some(wanted) = &self.options.volume_size
+            && self.is_job
+        {
+            let size = text(&spec["resources"]["requests"], "storage");
+            ensure!(
+                wanted.parse::<Quantity>().ok() == size.parse().ok(),
+                "the claim {claim} already requests {size}, and a Job does not resize it; \
+                 leave out --volume-size, and change the claim itself"
+            );
         }
         Ok(())
     }
