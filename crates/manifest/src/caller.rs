@@ -10,9 +10,10 @@ use coracle_api::{ObjectKey, Response, Status};
 use coracle_member_handle::lost_containers::LostContainers;
 use coracle_os::watch;
 use coracle_routes::Operation as _;
-use coracle_routes::table::Explain;
-use coracle_routes::types::ExplainParameters;
+use coracle_routes::table::{Explain, ListVerdicts};
+use coracle_routes::types::{ExplainParameters, StatusParameters};
 use coracle_store::View;
+use coracle_why::Verdicts;
 use serde_json::Value;
 use tower::ServiceExt as _;
 
@@ -186,6 +187,16 @@ impl Caller {
         let (path, query) = target.split_once('?')?;
         let explanation = self.get(path, query).await.ok()?;
         explanation["cause"].as_str().map(str::to_owned)
+    }
+
+    /// Returns the unhealthy objects of a namespace that the user may list, or `None` if the
+    /// request fails.
+    pub(crate) async fn verdicts(&self, namespace: &str) -> Option<Verdicts> {
+        let target = ListVerdicts.target(&StatusParameters {
+            namespace: namespace.to_owned(),
+        });
+        let (path, query) = target.split_once('?')?;
+        serde_json::from_value(self.get(path, query).await.ok()?).ok()
     }
 
     /// Explains why a wait does not believe an object's status. `coracle why` would call such an

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::{JOBS, PERSISTENT_VOLUME_CLAIMS, PODS};
+use coracle_api::resources::{JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES};
 use coracle_api::typed::{PersistentVolumeClaim, Pod, StorageClass};
 use coracle_api::{ObjectKey, Revision, storage};
 use coracle_store::View;
+use coracle_why::Verdict;
 
 use super::caller::{Caller, Interrupted};
 use super::item::{Action, Item};
@@ -76,6 +77,9 @@ pub(super) async fn until_settled(
             }
         }
     }
+    if unready == 0 {
+        warn_of_failing_services(caller, items).await;
+    }
     let share = format!("{unready} of {} objects", items.len());
     match outcome {
         _ if unready == 0 => Report::new(200, String::new()),
@@ -93,6 +97,27 @@ pub(super) async fn until_settled(
                 504,
                 format!("{share} did not become {goal} within {seconds} s; the changes stay"),
             )
+        }
+    }
+}
+
+/// A Service is ready once it is written, even if its selector or its port leads to no pod. That
+/// fails no wait, because its pods may come with a later manifest, or use an undeclared port.
+async fn warn_of_failing_services(caller: &Caller, items: &mut [Item<'_>]) {
+    let mut by_namespace = BTreeMap::new();
+    for item in items.iter_mut().filter(|item| item.action == Action::Apply) {
+        let service = item.written.as_ref();
+        let Some(service) = service.filter(|written| written.key.resource == SERVICES) else {
+            continue;
+        };
+        let namespace = &service.key.namespace;
+        if !by_namespace.contains_key(namespace) {
+            by_namespace.insert(Arc::clone(namespace), caller.verdicts(namespace).await);
+        }
+        let mut unhealthy = by_namespace[namespace].iter().flat_map(|it| &it.items);
+        let failing = unhealthy.find(|it| it.uid == service.uid && it.verdict == Verdict::Failing);
+        if let Some(failing) = failing {
+            item.warn(&failing.cause);
         }
     }
 }

@@ -19,6 +19,8 @@ tests! {
     a_join_names_the_cluster_that_is_in_its_way: [],
     a_service_creates_no_cluster_when_its_data_and_keys_are_missing: [],
     run_fails_until_its_host_is_served: [],
+    a_wait_warns_of_a_service_that_leads_to_no_pod: [],
+    run_refuses_the_options_that_an_existing_claim_would_not_get: [],
     run_takes_no_source_file_for_an_image: [],
     an_invalid_value_is_reported_with_its_field_and_line: [],
     plain_http_is_told_to_use_https: [],
@@ -145,12 +147,16 @@ fn run_fails_until_its_host_is_served() {
         &format!("cannot listen for Ingresses on {address}"),
     );
     ran.fails();
+    let status = coracle(&cluster, "status").needs_attention("Failing");
+    assert_has(&status, "ingress/web: This member cannot listen");
 
     // Any change makes the controller try again.
     drop(taken);
     cluster.annotate("ingress/web", "example.com/attempt", "2");
     let url = format!("http://h.localhost:{}", address.port());
     assert_has(&coracle(&cluster, RUN).ok(), &url);
+    let status = coracle(&cluster, "status").reported();
+    assert!(!status.contains("ingress/web"), "{status}");
 
     cluster.patch(
         "service/web",
@@ -159,6 +165,42 @@ fn run_fails_until_its_host_is_served() {
     until_why_has(&cluster, "ingress/web", "No pod has the labels");
     cluster.delete("service/web");
     until_why_has(&cluster, "ingress/web", "is not there");
+    let status = coracle(&cluster, "status").needs_attention("Failing");
+    assert_has(&status, "ingress/web: The Ingress controller reports");
+}
+
+fn a_wait_warns_of_a_service_that_leads_to_no_pod() {
+    const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web, labels: {app: web}},
+        spec: {containers: [{name: web, image: 'coracle.dev/examples/web:v1', ports: [{containerPort: 3000}],
+        env: [{name: DB_HOST, value: db}, {name: DB_USER, value: express}, {name: DB_PASSWORD, value: correct-horse}]}]}}";
+    let cluster = Cluster::up();
+    let apply = |spec: &str| {
+        let manifest = format!(
+            "---\n{POD}\n---\n{{apiVersion: v1, kind: Service, metadata: {{name: web}}, spec: {{{spec}}}}}"
+        );
+        cluster.write("web.yaml", &manifest);
+        let ran = coracle(&cluster, "apply -f web.yaml --wait");
+        ran.stderr.clone() + &ran.ok()
+    };
+    let text = apply("selector: {app: web}, ports: [{port: 80, targetPort: 3001}]");
+    assert_has(&text, "sends to port 3001, but its pods declare 3000");
+    let text = apply("selector: {app: wbe}, ports: [{port: 80, targetPort: 3000}]");
+    assert_has(&text, "No pod has the labels app=wbe");
+    let text = apply("selector: {app: web}, ports: [{port: 80, targetPort: 3000}]");
+    assert!(!text.to_lowercase().contains("warning"), "{text}");
+}
+
+fn run_refuses_the_options_that_an_existing_claim_would_not_get() {
+    let cluster = Cluster::up();
+    cluster.write("count.wat", &Guest::new().exit(0).wat());
+    let run = |options: &str| coracle(&cluster, &format!("run count.wat --volume /data {options}"));
+    run("--job --volume-class local --volume-size 1024Mi").ok();
+    run("--job --volume-class local --volume-size 1024Mi").ok();
+    for kind in ["--job", ""] {
+        let error = run(&format!("{kind} --volume-class replicated")).fails();
+        assert_has(&error, "coracle volume convert");
+    }
+    assert_has(&run("--job --volume-size 2Gi").fails(), "does not resize");
 }
 
 #[track_caller]
