@@ -17,10 +17,10 @@ pub fn options(query: Vec<(String, String)>) -> Result<ApplyOptions, Status> {
 /// Parses a request body. The error is the report to respond with.
 pub fn read(body: &[u8]) -> Result<Manifest, Report> {
     Manifest::parse(body).map_err(|error| {
-        // `curl -d` removes the line breaks of a file.
+        // `curl -d` removes the line breaks of a file, and without the `@`, curl sends its name.
         let is_joined = !body.contains(&b'\n') && !body.starts_with(b"{");
         let advice = if is_joined {
-            "; the body is one line, so with curl use --data-binary instead of -d"
+            "; the body is one line, so with curl use --data-binary @FILE"
         } else {
             ""
         };

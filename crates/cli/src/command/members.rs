@@ -130,7 +130,7 @@ async fn list(selector: &ClusterSelector) -> Result<()> {
     } = connection.call(ListMembers, &(), &()).await?;
     if members.is_empty() {
         print_line(
-            "The cluster has one member. Other machines can join once it listens on an address that they can reach: `coracle up --listen 0.0.0.0:6443`.",
+            "The cluster has one member. Other machines can join once it listens on an address that they can reach: `coracle down && coracle up -d --listen 0.0.0.0:6443`.",
         );
         return Ok(());
     }

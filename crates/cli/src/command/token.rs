@@ -33,7 +33,7 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
                     .all(|server| crate::kubeconfig::is_loopback(server))
             {
                 note(
-                    "other machines cannot reach this cluster yet; restart it with `coracle up --listen 0.0.0.0:6443`",
+                    "other machines cannot reach this cluster yet; restart it with `coracle down && coracle up -d --listen 0.0.0.0:6443`",
                 );
             }
             Ok(())
