@@ -25,12 +25,16 @@ impl Member {
     pub fn mismatch(&self, Message(m): &Message) -> Option<LogMismatch> {
         let log = &self.node.raft.raft_log;
         match m.get_msg_type() {
+            // A heartbeat commits only entries that its receiver has acknowledged. No later leader
+            // removes those, so the sender's term does not matter.
+            MessageType::MsgHeartbeat if m.commit > log.last_index() => {
+                Some(LogMismatch::Forgotten)
+            }
             // A deposed leader may have entries that were replaced in the ordinary way.
             _ if m.term < self.term() => None,
-            // A heartbeat commits only entries that its receiver has acknowledged.
             MessageType::MsgHeartbeat if m.commit > log.committed => {
                 let is_replaced = m.log_term != 0 && !log.match_term(m.commit, m.log_term);
-                (m.commit > log.last_index() || is_replaced).then_some(LogMismatch::Forgotten)
+                is_replaced.then_some(LogMismatch::Forgotten)
             }
             MessageType::MsgHeartbeat => self.divergence(m.commit, m.log_term),
             MessageType::MsgAppend => {

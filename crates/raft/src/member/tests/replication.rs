@@ -122,3 +122,23 @@ fn a_member_writes_once_for_each_entry_and_once_more_when_the_entries_end() {
     group.pass(1000);
     assert_eq!(writes(&group), 3 * 21);
 }
+
+/// A member that was put back reaches a later term if the leader hands over to it.
+#[test]
+fn a_heartbeat_of_an_earlier_term_proves_that_acknowledged_entries_were_forgotten() {
+    let mut group = Group::new(3);
+    group.run_until(|group| group.leader().is_some());
+    group.propose(1, "a");
+    group.pass(100);
+    let member = &group.members[&MemberId(1)];
+    let mismatch = |commit| {
+        let mut heartbeat = raft::eraftpb::Message::default();
+        heartbeat.set_msg_type(raft::eraftpb::MessageType::MsgHeartbeat);
+        heartbeat.term = member.term() - 1;
+        heartbeat.commit = commit;
+        member.mismatch(&crate::Message(heartbeat))
+    };
+    let last = member.node.raft.raft_log.last_index();
+    assert_eq!(mismatch(last), None);
+    assert_eq!(mismatch(last + 1), Some(crate::LogMismatch::Forgotten));
+}
