@@ -26,16 +26,16 @@ impl Member {
         let log = &self.node.raft.raft_log;
         match m.get_msg_type() {
             // A heartbeat commits only entries that its receiver has acknowledged. No later leader
-            // removes those, so the sender's term does not matter.
+            // removes or replaces those, so the sender's term does not matter.
             MessageType::MsgHeartbeat if m.commit > log.last_index() => {
                 Some(LogMismatch::Forgotten)
             }
-            // A deposed leader may have entries that were replaced in the ordinary way.
-            _ if m.term < self.term() => None,
             MessageType::MsgHeartbeat if m.commit > log.committed => {
                 let is_replaced = m.log_term != 0 && !log.match_term(m.commit, m.log_term);
                 is_replaced.then_some(LogMismatch::Forgotten)
             }
+            // A deposed leader may have entries that were replaced in the ordinary way.
+            _ if m.term < self.term() => None,
             MessageType::MsgHeartbeat => self.divergence(m.commit, m.log_term),
             MessageType::MsgAppend => {
                 let mut entries = m.entries.iter();

@@ -142,3 +142,29 @@ fn a_heartbeat_of_an_earlier_term_proves_that_acknowledged_entries_were_forgotte
     assert_eq!(mismatch(last), None);
     assert_eq!(mismatch(last + 1), Some(crate::LogMismatch::Forgotten));
 }
+
+#[test]
+fn a_heartbeat_of_an_earlier_term_proves_that_a_replaced_entry_has_come_back() {
+    let mut group = Group::new(3);
+    group.run_until(|group| group.leader().is_some());
+    let leader = group.leader().unwrap();
+    // Without its followers, the leader keeps an entry that is not committed.
+    group.down = (1..=3).map(MemberId).filter(|id| *id != leader).collect();
+    group.propose(1, "a");
+    let member = group.members.get_mut(&leader).unwrap();
+    let written_in = member.term();
+    member.node.raft.become_follower(written_in + 2, 0);
+    let mismatch = |log_term| {
+        let mut heartbeat = raft::eraftpb::Message::default();
+        heartbeat.set_msg_type(raft::eraftpb::MessageType::MsgHeartbeat);
+        heartbeat.term = written_in + 1;
+        heartbeat.commit = member.node.raft.raft_log.last_index();
+        heartbeat.log_term = log_term;
+        member.mismatch(&crate::Message(heartbeat))
+    };
+    assert_eq!(mismatch(written_in), None);
+    assert_eq!(
+        mismatch(written_in + 1),
+        Some(crate::LogMismatch::Forgotten)
+    );
+}
