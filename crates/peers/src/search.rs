@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_raft::MemberId;
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
@@ -46,7 +47,7 @@ pub fn search(
         let searching = async {
             tokio::join!(
                 by_multicast,
-                by_name(&network),
+                by_name(&network, listening.port()),
                 query_peers(&network),
                 at_address(&network, named),
             );
@@ -73,22 +74,30 @@ async fn wait_for_missing_peer(network: &Network) {
 
 /// Looks up missing members by host name. This works without multicast if the network's router
 /// resolves machine names.
-async fn by_name(network: &Network) {
+async fn by_name(network: &Network, own_port: u16) {
     loop {
         wait_for_missing_peer(network).await;
-        for (member, name, port) in network
-            .missing()
-            .into_iter()
-            .filter_map(|member| network.peer_table.named(member))
-        {
-            // The resolver has its own timeout. Doing one lookup at a time limits the number of
-            // blocked threads.
-            if let Ok(found) = tokio::net::lookup_host((name.as_str(), port)).await {
-                network.add_hint(member, found.map(|address| address.to_string()));
-            }
+        // The resolver has its own timeout. Doing one lookup at a time limits the number of blocked
+        // threads.
+        for member in network.missing() {
+            look_up(network, member, own_port).await;
         }
         sleep(PROBE_INTERVAL).await;
     }
+}
+
+/// Records the addresses that the resolver has for a member's name.
+pub(super) async fn look_up(network: &Network, member: MemberId, own_port: u16) {
+    let Some((_, name, port)) = network.peer_table.named(member) else {
+        return;
+    };
+    let Ok(found) = tokio::net::lookup_host((name.as_str(), port)).await else {
+        return;
+    };
+    // Two machines may have the same host name, which each resolves to its own loopback address.
+    let is_own = |address: &SocketAddr| address.ip().is_loopback() && port == own_port;
+    let others = found.filter(|address| !is_own(address));
+    network.add_hint(member, others.map(|address| address.to_string()));
 }
 
 async fn query_peers(network: &Network) {

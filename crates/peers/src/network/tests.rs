@@ -317,6 +317,30 @@ async fn full_members_exchange_the_messages_of_volumes_while_both_want_a_link() 
 }
 
 #[tokio::test]
+async fn a_member_does_not_search_for_a_namesake_at_its_own_address() {
+    let ca = CertificateAuthority::generate("coracle-peer-ca").unwrap();
+    let searching = member(1, &ca).await;
+    let network = &searching.network;
+    let own_port = searching.address.port();
+    let finds_on_loopback = async |id, port: u16| {
+        network.peer_table.update(vec![MemberRecord {
+            id,
+            name: "localhost".into(),
+            addresses: vec![format!("127.0.0.9:{port}")],
+            wants: Wants::Auto,
+            identity: "a missing member's key".into(),
+        }]);
+        network.link(id).unwrap();
+        crate::search::look_up(network, id, own_port).await;
+        let addresses = network.peer_table.addresses(id);
+        addresses.contains(&format!("127.0.0.1:{port}"))
+    };
+    assert!(!finds_on_loopback(MemberId(2), own_port).await);
+    // At another port, it may be a second member on this machine.
+    assert!(finds_on_loopback(MemberId(3), 9).await);
+}
+
+#[tokio::test]
 async fn a_worker_gets_no_link_for_volumes() {
     let ca = CertificateAuthority::generate("coracle-peer-ca").unwrap();
     let worker = member(1, &ca).await;
