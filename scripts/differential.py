@@ -389,10 +389,14 @@ def immutable_values(difference, refusal, accepted):
     return [way[-1] for way in ways] if is_the_rule and all(ways) and "spec" in accepted else []
 
 
+def is_set_with_whole_number(node, items):
+    is_set = node.get(X + "list-type") == "set" and child(node, 0).get("type") == "number"
+    return is_set and isinstance(items, list) and any(isinstance(item, int) for item in items)
+
+
 def unchanged_set_of_numbers(difference):
     def is_known(node, old, new):
-        is_set = node.get(X + "list-type") == "set" and child(node, 0).get("type") == "number"
-        return is_set and isinstance(old, list) and old == new and any(isinstance(item, int) for item in old)
+        return old == new and is_set_with_whole_number(node, old)
 
     values = immutable_values(difference, difference.real, difference.ours)
     return values and all(is_known(*value) for value in values)
@@ -427,6 +431,14 @@ def default_in_items(difference):
     return only_kubernetes_refuses(difference, is_known)
 
 
+def default_set_of_numbers(difference):
+    def is_known(message, way, steps):
+        is_the_rule = message.endswith("failed rule: self == oldSelf")
+        return is_the_rule and steps[-1:] == ["default"] and is_set_with_whole_number(way[-2], way[-2].get("default"))
+
+    return only_kubernetes_refuses(difference, is_known)
+
+
 def old_self_in_items(difference):
     def is_known(message, way, steps):
         in_items = any(node.get("type") == "object" and step == "items" for node, step in zip(way, steps))
@@ -455,6 +467,7 @@ RARE = {
     refused_null_in_default: "1.34 refuses a null inside a default that has replaced the client's null; Coracle drops it",
     enum_with_null_in_default: "both drop a null in a default, but 1.34 checks `enum` before that, and Coracle afterward",
     unchanged_set_of_numbers: "in the rules of 1.34, a set of numbers that has a whole number does not equal itself",
+    default_set_of_numbers: "1.34 compares a default with itself, so it refuses a CRD with such a set as the default of an immutable field",
     changed_immutable_object: "Coracle compares objects in rules more strictly",
     default_in_items: "Kubernetes checks a default in the `items` of an object, which no value can get",
     old_self_in_items: "Kubernetes refuses `oldSelf` in the `items` of an object, where no rule can run",
