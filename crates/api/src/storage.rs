@@ -3,6 +3,7 @@
 //!
 //! Source of the rules: <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>.
 
+pub mod data;
 pub mod kept;
 
 use std::collections::BTreeMap;
