@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_api::typed::Pod;
-use coracle_swarm::{MemberId, Script, TestCluster};
+use coracle_swarm::{MemberId, Script, TestCluster, Who};
 
 use crate::{mins, ready_pods, secs};
 
@@ -144,4 +144,57 @@ fn replicas_with_files_or_without_a_surge_are_not_spread() {
     let mut c = cluster_with(objects, 4);
     c.run_for(mins(2));
     assert_eq!(pods_per_node(&c), [4, 0, 0]);
+}
+
+#[test]
+fn spreading_leaves_out_what_a_move_could_harm() {
+    let cases = [
+        "replicaset/web replicas=2",
+        r#"deployment/web replicas=2
+           pdb/web spec.maxUnavailable=0 spec.selector={"matchLabels":{"app":"web"}}"#,
+        r#"resourcequota/small spec.hard={"pods":"2"}
+           deployment/web replicas=2"#,
+    ];
+    for objects in cases {
+        let mut c = cluster_with(objects, 2);
+        let before = c.list("pods");
+        c.run_for(mins(2));
+        assert_eq!(c.list("pods"), before, "{objects}");
+    }
+
+    let mut c = cluster_with("deployment/web replicas=2", 2);
+    c.apply("deployment/web paused=true");
+    c.run_for(mins(2));
+    assert_eq!(pods_per_node(&c), [2, 0, 0]);
+}
+
+#[test]
+fn a_new_leader_spreads_nothing_unless_a_node_has_just_returned() {
+    let mut c = cluster_with("deployment/web replicas=3", 3);
+    c.apply("deployment/web paused=true");
+    c.run_for(mins(2));
+    c.apply("deployment/web paused=false");
+    let leader = c.who(Who::Leader);
+    c.pause(leader, secs(3));
+    c.run_for(mins(2));
+    assert_ne!(c.who(Who::Leader), leader);
+    assert_eq!(pods_per_node(&c), [3, 0, 0]);
+
+    c.power_off(MemberId(3));
+    c.run_for(mins(1));
+    c.power_on(MemberId(3));
+    c.run_for(secs(10));
+    let leader = c.who(Who::Leader);
+    c.pause(leader, secs(3));
+    c.run_until_within(mins(2), |c| pods_per_node(c) == [1, 1, 1]);
+}
+
+#[test]
+fn a_quota_that_the_replacement_fills_does_not_hurry_the_move() {
+    let objects = r#"resourcequota/small spec.hard={"pods":"2"}
+        deployment/web replicas=1 image=slow"#;
+    let mut c = cluster_with(objects, 1);
+    c.begin_rollout_checks();
+    c.shut_down(FIRST);
+    assert_eq!((pods_per_node(&c)[0], ready_pods(&c)), (0, 1));
 }

@@ -1,6 +1,6 @@
 //! With default settings, the pods of a lost member are replaced in seconds, and no others are.
 
-use coracle_swarm::{Side, TestCluster, Wants, Who};
+use coracle_swarm::{Propagation, Side, TestCluster, Wants, Who};
 use serde_json::Value;
 
 use crate::{mins, ready_pods, secs};
@@ -166,4 +166,80 @@ fn a_workloads_own_toleration_is_not_shortened() {
     c.run_for(mins(5));
     assert_eq!(ready_pods(&c), 0);
     c.run_until_within(secs(15), |c| ready_pods(c) == 1);
+}
+
+const RECREATED: &str = "deployment/web replicas=1 image=v1 spec.strategy.type=Recreate";
+
+/// A claim that is bound to a path, and the Deployment `db` that writes to it.
+fn with_own_volume(access_mode: &str, fields: &str) -> String {
+    let modes = format!(r#"spec.accessModes=["{access_mode}"] spec.storageClassName="""#);
+    format!(
+        r#"pv/own {modes} spec.capacity.storage=1Gi spec.hostPath.path=/srv/db
+           pvc/own {modes} spec.resources.requests.storage=1Gi
+           deployment/db replicas=1 spec.strategy.type=Recreate {fields} spec.template.spec.volumes=[{{"name":"v","persistentVolumeClaim":{{"claimName":"own"}}}}] spec.template.spec.containers=[{{"name":"c","image":"v1","volumeMounts":[{{"name":"v","mountPath":"/v"}}]}}]"#
+    )
+}
+
+#[test]
+fn a_pod_stays_with_its_own_volume_whatever_it_tolerates() {
+    let brief = r#"spec.template.spec.tolerations=[{"operator":"Exists","effect":"NoExecute","tolerationSeconds":5}]"#;
+    for access_mode in ["ReadWriteOnce", "ReadWriteMany"] {
+        for fields in ["", brief] {
+            let mut c = on_the_first_node(&with_own_volume(access_mode, fields));
+            assert_eq!(ready_pods(&c), 1);
+            let before = staying(&c);
+            c.cut_node("node-1");
+            c.run_for(mins(10));
+            assert_eq!(staying(&c), before, "{access_mode} {fields}");
+            assert!(has_event(
+                &c,
+                "FailoverBlocked",
+                before[0].as_str().unwrap()
+            ));
+        }
+    }
+}
+
+#[test]
+fn a_recreating_rollout_does_not_wait_for_a_pod_that_is_given_up() {
+    // The rollout begins after the failover, or before the loss is noticed.
+    for delay in [mins(1), secs(1)] {
+        let mut c = on_the_first_node(RECREATED);
+        c.kill_node("node-1");
+        c.run_for(delay);
+        c.apply("deployment/web image=v2");
+        c.run_for(secs(20));
+        let deployment = c.get("deployment/web").unwrap();
+        assert_eq!(deployment["status"]["updatedReplicas"], 1, "{delay:?}");
+        assert_eq!(ready_pods(&c), 1, "{delay:?}");
+    }
+}
+
+#[test]
+fn a_recreating_rollout_waits_for_a_lost_pod_with_data() {
+    let mut c = on_the_first_node(&with_own_volume("ReadWriteMany", ""));
+    c.cut_node("node-1");
+    c.run_for(mins(1));
+    c.apply("deployment/db image=v2");
+    c.run_for(mins(10));
+    assert_eq!(c.list("pods").len(), 1);
+    c.heal_node("node-1");
+    c.run_until_within(mins(1), |c| ready_pods(c) == 1 && staying(c).len() == 1);
+}
+
+#[test]
+fn a_deletion_does_not_wait_for_a_pod_that_is_given_up() {
+    for (object, propagation) in [
+        ("namespace/shop", Propagation::Background),
+        ("deployment/web", Propagation::Foreground),
+    ] {
+        for delay in [mins(1), secs(1)] {
+            let workloads = format!("namespace/shop\n{RECREATED}\n{RECREATED} namespace=shop");
+            let mut c = on_the_first_node(&workloads);
+            c.kill_node("node-1");
+            c.run_for(delay);
+            c.delete(object, propagation);
+            c.run_until_within(mins(1), |c| c.get(object).is_none());
+        }
+    }
 }

@@ -27,6 +27,7 @@ mod batch;
 mod cleanup;
 mod custom_resource_definition;
 mod incident;
+pub mod mobility;
 mod networking;
 mod node_lifecycle;
 mod policy;
@@ -43,11 +44,9 @@ pub use controller::{Action, Context, Controller, Outcome, Patch, Verb, Watch, W
 pub use coracle_api::events::{EventRecord, EventRecorder, EventType, EventWrite};
 pub use execution::{ActionResult, Execution};
 pub use manager::{Manager, Work, WorkId};
-pub use node_lifecycle::replacement::{is_never_evicted, needed_host_path};
 pub use pod_index::PodIndex;
 pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};
-pub use storage::replicated_volume::failover::{Obstacle, obstacle_to_replacing};
 pub use storage::scope;
 
 /// Returns the controllers whose work is done by kube-apiserver and etcd in Kubernetes.

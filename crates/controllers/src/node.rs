@@ -60,6 +60,11 @@ impl From<Parts> for NodeHealth {
 }
 
 impl NodeHealth {
+    /// Whether the node belongs to a member whose pods fail over, and is not ready.
+    pub(crate) fn is_down_member(&self) -> bool {
+        self.has_fast_failover && self.ready != "True"
+    }
+
     /// The health of the node that a pod is bound to.
     pub(crate) fn under(view: &View, pod: &Object) -> Option<Arc<Self>> {
         view.typed(&node_key(pod)?)

@@ -5,7 +5,7 @@
 //! period, as it does after a clock jump. A node that comes back reports its own conditions; this
 //! controller never marks a node as ready.
 
-pub(crate) mod replacement;
+mod plans;
 pub(crate) mod taint_eviction;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -43,7 +43,7 @@ fn begin_move(pod: &Object, cause: &str) -> [Action; 2] {
         .then(notice(pod, "Moving", message))
 }
 
-fn controller_of<'a>(view: &'a View, object: &Object) -> Option<&'a Object> {
+pub(crate) fn controller_of<'a>(view: &'a View, object: &Object) -> Option<&'a Object> {
     let owner = view.by_uid(&object.metadata().controller()?.uid)?;
     Some(owner)
 }

@@ -17,10 +17,12 @@ mod resources;
 mod runtimes;
 mod scheduler;
 mod score;
+mod stay;
 mod terms;
 mod volumes;
 
 pub use decision::{Decision, Victim};
 pub use events::{SchedulerEvent, SeriesRecorder};
 pub use runtimes::{Needs, NodeRuntimes};
-pub use scheduler::{Forecast, Misfit, Scheduler, allows, fits_elsewhere, lasting_claims};
+pub use scheduler::{Forecast, Scheduler, allows, lasting_claims};
+pub use stay::Stay;

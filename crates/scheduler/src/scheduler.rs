@@ -18,9 +18,9 @@ use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_base::{Instant, Now, Rng, TokenBucket, caught};
 use coracle_store::{Change, Sweep, View};
 
-pub use self::forecast::{Forecast, Misfit, lasting_claims};
+pub use self::forecast::{Forecast, lasting_claims};
 use self::reservation::Reservation;
-pub use self::search::{allows, fits_elsewhere};
+pub use self::search::allows;
 use crate::cluster_view::{ClusterView, NodeSpec};
 use crate::decision::Decision;
 use crate::pod_info::{PodInfo, Shared};

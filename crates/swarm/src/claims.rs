@@ -28,7 +28,7 @@ const DEMOTION_WAIT: Duration = Duration::from_secs(10);
 
 impl TestCluster {
     /// Like [`Self::install_machines`], with nodes that hold copies of replicated volumes.
-    pub(crate) fn install_machines_with_copies(&mut self) {
+    pub fn install_machines_with_copies(&mut self) {
         self.world.replication.is_enabled = true;
         self.install_machines();
         for m in 0..self.world.members.len() {

@@ -41,6 +41,8 @@ pub use overview::{
     overview,
 };
 pub use survival::WorkloadRisk;
+#[doc(hidden)]
+pub use survival::risks_of_stop;
 pub use value::relative;
 #[doc(hidden)]
 pub use value::{line, pluralize};

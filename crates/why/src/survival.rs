@@ -1,4 +1,5 @@
-//! Predicts which workloads would be left without a working pod if one more node were lost.
+//! Predicts which workloads would be left without a working pod if one more node were lost or
+//! stopped. The rule is [`coracle_controllers::mobility`], which the real failover follows too.
 //!
 //! The prediction starts from the present pods, so it omits a workload that has none. It assumes
 //! that registries still serve their images.
@@ -7,13 +8,12 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS, kind_of};
+use coracle_api::resources::{DAEMON_SETS, NODES, PERSISTENT_VOLUMES, PODS, kind_of};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
-use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Object, ObjectKey, storage};
+use coracle_controllers::mobility::{Occasion, Stay, is_active, reason_to_stay, staying_pods};
 use coracle_controllers::scope::Owner;
-use coracle_controllers::{Obstacle, is_never_evicted, needed_host_path, obstacle_to_replacing};
-use coracle_scheduler::{Forecast, Misfit, lasting_claims};
+use coracle_scheduler::{Forecast, lasting_claims};
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ const NODES_MAX: usize = 32;
 const PODS_MAX: usize = 1000;
 const VOLUMES_MAX: usize = 250;
 
-/// Workloads that would not survive the loss of one node, for the same reason.
+/// Workloads that would not survive the loss or the stop of one node, for the same reason.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct WorkloadRisk {
     /// The node's name.
@@ -38,29 +38,6 @@ pub struct WorkloadRisk {
     pub subjects: Vec<String>,
     /// The reason in one sentence.
     pub cause: String,
-}
-
-/// Why neither a pod nor a replacement would work.
-#[derive(Clone, Debug, thiserror::Error)]
-enum Cause {
-    #[error("Its claim {0} is local to that machine.")]
-    LocalClaim(Arc<str>),
-    #[error("Its claim {0} would have no majority of copies.")]
-    TooFewCopies(Arc<str>),
-    #[error("It shares claim {0} with a pod that cannot move.")]
-    SharedClaim(Arc<str>),
-    #[error("It mounts {0} from that machine.")]
-    HostPath(String),
-    #[error("The cluster would have no majority, so no pod would be replaced.")]
-    NoMajority,
-    #[error("Its pod {0}.")]
-    NotReplaced(Obstacle),
-    #[error("A StatefulSet without a replicated claim waits for its machine to return.")]
-    StatefulSet,
-    #[error("Its pod tolerates a lost node without a time limit.")]
-    NeverEvicted,
-    #[error(transparent)]
-    Misfit(Misfit),
 }
 
 /// An unfinished pod on a working node.
@@ -102,57 +79,59 @@ impl<'a> Placed<'a> {
     }
 }
 
-/// A bound claim.
+/// A bound replicated claim.
 struct Claim<'a> {
     object: &'a Object,
     is_database: bool,
-    is_replicated: bool,
-    /// Whether the volume is a path on whichever node runs the pod.
-    is_host_path: bool,
     /// The nodes without any one of which the files are unavailable.
     needs: Vec<String>,
 }
 
 impl<'a> Claim<'a> {
-    fn of_volume(view: &AuthorizedView<'_>, state: &'a View, volume: &Object) -> Option<Self> {
+    fn of_volume(
+        view: &AuthorizedView<'_>,
+        state: &'a View,
+        volume: &Object,
+        occasion: Occasion,
+    ) -> Option<Self> {
         let object: &Object = state.object(&storage::claim_of(volume)?)?;
         let value = volume.value(None);
         let volume = PersistentVolume(&value);
-        if volume.status().phase() != "Bound" {
-            return None;
-        }
-        let replicated = ReplicatedVolume::of(volume);
-        let mut needs = Vec::from_iter(volume.local_node().map(str::to_owned));
-        if let Some(replicated) = &replicated {
-            let observed = copies::observe(view, replicated)?;
-            for name in observed.nodes.keys() {
-                let mut after = observed.clone();
-                after.nodes.get_mut(name)?.ready = false;
-                if !replicated.placement.availability(&after).is_available() {
-                    needs.push(name.clone());
-                }
+        let replicated =
+            ReplicatedVolume::of(volume).filter(|_| volume.status().phase() == "Bound")?;
+        let placement = &replicated.placement;
+        let observed = copies::observe(view, &replicated)?;
+        // A copy beside a primary gives up its vote before it stops.
+        let primary = placement.primary.and_then(|id| placement.copy(id));
+        let resigns = |node: &str| {
+            occasion == Occasion::Stop
+                && primary
+                    .is_some_and(|copy| copy.node != node && placement.is_healthy(copy, &observed))
+        };
+        let mut needs = Vec::new();
+        for name in observed.nodes.keys().filter(|name| !resigns(name)) {
+            let mut after = observed.clone();
+            after.nodes.get_mut(name)?.ready = false;
+            if !placement.availability(&after).is_available() {
+                needs.push(name.clone());
             }
         }
         Some(Self {
             object,
             is_database: PersistentVolumeClaim(&object.value(None)).is_database(),
-            is_replicated: replicated.is_some(),
-            is_host_path: volume.spec().host_path().exists() || volume.spec().local().exists(),
             needs,
         })
     }
-
-    fn name(&self) -> Arc<str> {
-        Arc::clone(&self.object.key().name)
-    }
 }
 
-/// The cluster before the loss.
+/// The cluster before a node leaves.
 struct Cluster<'a> {
+    view: &'a AuthorizedView<'a>,
     state: &'a View,
-    members: &'a Members,
+    occasion: Occasion,
+    working: Vec<&'a str>,
     forecast: Forecast<'a>,
-    pods: BTreeMap<&'a ObjectKey, Placed<'a>>,
+    pods: Vec<Placed<'a>>,
     claims: Vec<Claim<'a>>,
 }
 
@@ -173,55 +152,73 @@ pub(crate) fn risks(view: &AuthorizedView<'_>, namespace: &str) -> Option<Vec<Wo
         ));
         return None;
     }
-    let mut forecast = Forecast::new(state);
-    let mut working = Vec::new();
-    for node in state.list(&NODES, None) {
-        let name = &*node.key().name;
-        if pod::node_problem(view, name).is_some() {
-            forecast = forecast.without(name);
-        } else {
-            working.push(name);
-        }
-    }
-    let pods = state
-        .list(&PODS, None)
-        .filter(|pod| working.contains(&pod.attribute("spec.nodeName")))
-        .filter(|pod| !pod.is_terminating() && !is_terminal(pod.attribute("status.phase")))
-        .map(|pod| (pod.key(), Placed::new(view, state, pod)));
-    let claims = state
-        .list(&PERSISTENT_VOLUMES, None)
-        .filter_map(|volume| Claim::of_volume(view, state, volume));
-    let cluster = Cluster {
-        state,
-        members: view.members?,
-        forecast,
-        pods: pods.collect(),
-        claims: claims.collect(),
-    };
-    let mut risks: Vec<_> = working
-        .iter()
-        .flat_map(|node| cluster.risks(node))
-        .collect();
+    let cluster = Cluster::new(view, state, Occasion::Loss);
+    let nodes = cluster.working.iter();
+    let mut risks: Vec<_> = nodes.flat_map(|node| cluster.risks(node)).collect();
     risks.retain(|risk| scope.is_none_or(|name| risk.namespace == name));
     Some(risks)
 }
 
-impl Cluster<'_> {
+/// Returns the workloads that would be left without a working pod if this node's member stopped in
+/// good order. Returns `None` if the caller may not read enough of the cluster.
+///
+/// A DaemonSet is left out, because its pod is meant to end with its machine. If the view has no
+/// members, the prediction assumes that the cluster keeps its majority.
+pub fn risks_of_stop(view: &AuthorizedView<'_>, node: &str) -> Option<Vec<WorkloadRisk>> {
+    let mut cluster = Cluster::new(view, view.for_scheduling()?, Occasion::Stop);
+    cluster
+        .pods
+        .retain(|pod| pod.workload.resource != DAEMON_SETS);
+    Some(cluster.risks(node))
+}
+
+impl<'a> Cluster<'a> {
+    fn new(view: &'a AuthorizedView<'a>, state: &'a View, occasion: Occasion) -> Self {
+        let mut forecast = Forecast::new(state);
+        let mut working = Vec::new();
+        for node in state.list(&NODES, None) {
+            let name = &*node.key().name;
+            if pod::node_problem(view, name).is_some() {
+                forecast = forecast.without(name);
+            } else {
+                working.push(name);
+            }
+        }
+        let pods = state
+            .list(&PODS, None)
+            .filter(|pod| is_active(pod) && working.contains(&pod.attribute("spec.nodeName")))
+            .map(|pod| Placed::new(view, state, pod))
+            .collect();
+        let claims = state
+            .list(&PERSISTENT_VOLUMES, None)
+            .filter_map(|volume| Claim::of_volume(view, state, volume, occasion))
+            .collect();
+        Self {
+            view,
+            state,
+            occasion,
+            working,
+            forecast,
+            pods,
+            claims,
+        }
+    }
+
     fn risks(&self, node: &str) -> Vec<WorkloadRisk> {
         let stopped = self.stopped_pods(node);
-        let mut causes = BTreeMap::new();
+        let mut reasons = BTreeMap::new();
         let mut surviving = BTreeSet::new();
-        for pod in self.pods.values() {
-            if let Some(cause) = stopped.get(pod.object.key()) {
-                causes.insert(pod.workload, cause);
+        for pod in &self.pods {
+            if let Some(reason) = stopped.get(pod.object.key()) {
+                reasons.insert(pod.workload, reason);
             } else if pod.is_healthy || pod.is_on(node) {
                 surviving.insert(pod.workload);
             }
         }
-        causes.retain(|workload, _| !surviving.contains(workload));
+        reasons.retain(|workload, _| !surviving.contains(workload));
         let mut risks: Vec<WorkloadRisk> = Vec::new();
-        for (workload, cause) in causes {
-            let cause = line(&cause.to_string());
+        for (workload, reason) in reasons {
+            let cause = self.describe(reason);
             let namespace = workload.namespace.to_string();
             match risks
                 .iter_mut()
@@ -239,75 +236,68 @@ impl Cluster<'_> {
         risks
     }
 
-    /// Returns the pods, on any node, that would stop working and get no replacement.
-    fn stopped_pods(&self, node: &str) -> BTreeMap<ObjectKey, Cause> {
-        let mut stopped = BTreeMap::new();
-        let mut evicted = Vec::new();
-        for pod in self.pods.values() {
-            if let Some(cause) = self
-                .claim_failure(pod, node)
-                .or_else(|| self.tie(pod, node))
+    /// Words a reason, without telling the caller about a Secret or ConfigMap that it may not read.
+    fn describe(&self, reason: &Stay) -> String {
+        if let Stay::MissingObject(object) | Stay::MissingKey { object, .. } = reason {
+            let resource = object.resource.clone();
+            if self
+                .view
+                .object(resource, &object.namespace, &object.name)
+                .is_err()
             {
-                stopped.insert(pod.object.key().clone(), cause);
-            } else if pod.is_on(node) {
-                evicted.push(pod);
+                return "A replacement would not start.".to_owned();
             }
         }
-        let keys = evicted.iter().map(|pod| pod.object.key().clone()).collect();
-        for (pod, misfit) in self.forecast.without(node).replace_all(keys) {
-            stopped.insert(pod, Cause::Misfit(misfit));
+        line(&reason.to_string())
+    }
+
+    /// Returns the pods, on any node, that would stop working and get no replacement.
+    fn stopped_pods(&self, node: &str) -> BTreeMap<ObjectKey, Stay> {
+        let mut stopped = BTreeMap::new();
+        let mut leaving = Vec::new();
+        for pod in &self.pods {
+            if let Some(reason) = self.claim_failure(pod, node) {
+                stopped.insert(pod.object.key().clone(), reason);
+            } else if pod.is_on(node) {
+                leaving.push(pod.object);
+            }
         }
-        // A claim fails over with all of its pods or not at all.
-        for claim in self.claims.iter().filter(|claim| claim.is_replicated) {
-            let mounts = |pod: &Placed<'_>| pod.claims.contains(claim.object.key());
-            let mut staying = stopped.keys().filter_map(|key| self.pods.get(key));
-            if evicted.iter().any(|pod| mounts(pod)) && staying.any(mounts) {
-                for pod in evicted.iter().filter(|pod| mounts(pod)) {
-                    let cause = Cause::SharedClaim(claim.name());
-                    stopped.entry(pod.object.key().clone()).or_insert(cause);
-                }
+        let mut forecast = self.forecast.without(node);
+        let members = self.view.members;
+        // A stopping member still votes while its pods move.
+        if self.occasion == Occasion::Stop && members.is_none_or(Members::has_majority) {
+            stopped.append(&mut staying_pods(
+                self.state,
+                &mut forecast,
+                &leaving,
+                Occasion::Stop,
+            ));
+            // The pods that no handover moves are left to the failover.
+            leaving.retain(|pod| stopped.get(pod.key()) == Some(&Stay::NotHandedOver));
+            stopped.retain(|_, reason| *reason != Stay::NotHandedOver);
+        }
+        if members.is_none_or(|members| members.has_majority_without(node)) {
+            stopped.append(&mut staying_pods(
+                self.state,
+                &mut forecast,
+                &leaving,
+                Occasion::Loss,
+            ));
+        } else {
+            for pod in leaving {
+                let reason = reason_to_stay(self.state, pod, Occasion::Loss);
+                stopped.insert(pod.key().clone(), reason.unwrap_or(Stay::NoMajority));
             }
         }
         stopped
     }
 
-    /// Returns the failure of a claim or a database that the pod uses.
-    fn claim_failure(&self, pod: &Placed<'_>, node: &str) -> Option<Cause> {
-        let fails = |claim: &&Claim<'_>| {
-            claim.needs.iter().any(|name| name == node) || (claim.is_host_path && pod.is_on(node))
-        };
+    /// Returns the failure of a replicated claim or a database that the pod uses.
+    fn claim_failure(&self, pod: &Placed<'_>, node: &str) -> Option<Stay> {
+        let fails = |claim: &&Claim<'_>| claim.needs.iter().any(|name| name == node);
         let mut failing = self.claims.iter().filter(fails);
         let claim = failing.find(|claim| pod.uses(self.state, claim))?;
-        Some(if claim.is_replicated {
-            Cause::TooFewCopies(claim.name())
-        } else {
-            Cause::LocalClaim(claim.name())
-        })
-    }
-
-    /// Returns what ties a pod to this node, however much room the others have.
-    fn tie(&self, pod: &Placed<'_>, node: &str) -> Option<Cause> {
-        if !pod.is_on(node) {
-            return None;
-        }
-        if let Some(path) = needed_host_path(pod.object) {
-            return Some(Cause::HostPath(path));
-        }
-        if let Some(obstacle) = obstacle_to_replacing(self.state, pod.object) {
-            return Some(Cause::NotReplaced(obstacle));
-        }
-        if !self.members.has_majority_without(node) {
-            return Some(Cause::NoMajority);
-        }
-        // A claim's failover removes its pods without an eviction.
-        let mut replicated = self.claims.iter().filter(|claim| claim.is_replicated);
-        if replicated.any(|claim| pod.claims.contains(claim.object.key())) {
-            return None;
-        }
-        if pod.object.metadata().controller()?.kind == "StatefulSet" {
-            return Some(Cause::StatefulSet);
-        }
-        is_never_evicted(pod.object).then_some(Cause::NeverEvicted)
+        Some(Stay::TooFewCopies(Arc::clone(&claim.object.key().name)))
     }
 }
 

@@ -106,11 +106,11 @@ async fn the_predicted_workloads_fail_with_their_machine_and_the_others_become_h
         [
             "deployment/large: It fits nowhere else: 0/2 nodes are available: 2 Insufficient example.com/slot.",
             "deployment/local: Its claim data is local to that machine.",
-            "deployment/named: Its pod has a template that names its node.",
+            "deployment/named: The pod's template names its node.",
             "deployment/pinned: It fits nowhere else: 0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector.",
-            "deployment/tolerant: Its pod tolerates a lost node without a time limit.",
-            "pod/web: Its pod has no controller.",
-            "statefulset/set: A StatefulSet without a replicated claim waits for its machine to return.",
+            "deployment/tolerant: The pod tolerates a lost node without a time limit.",
+            "pod/web: The pod has no controller.",
+            "statefulset/set: The pod's controller replaces it only after it has stopped.",
         ]
     );
     let summary = status(&cluster).await.members.unwrap().summary;

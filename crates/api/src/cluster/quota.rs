@@ -128,6 +128,65 @@ impl Quota {
     }
 }
 
+/// The reason why a ResourceQuota rejects a charge.
+#[derive(Debug, thiserror::Error)]
+pub enum ChargeError {
+    #[error("status unknown for quota: {quota}, resources: {resource}")]
+    StatusUnknown { quota: String, resource: String },
+    #[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
+    Exceeded {
+        quota: String,
+        requested: String,
+        used: String,
+        limited: String,
+    },
+}
+
+/// Checks that the quota with this name and `status` has room for more of some amounts.
+///
+/// # Errors
+///
+/// Fails if an amount would exceed its limit, or if the quota has not counted it yet.
+pub fn check_room(
+    quota: &str,
+    status: &Value,
+    amounts: &[(String, Quantity)],
+) -> Result<(), ChargeError> {
+    let mut exceeded = Vec::new();
+    for (name, amount) in amounts {
+        let hard = &status["hard"][name];
+        let Some((used, limit)) = Quantity::of(&status["used"][name]).zip(Quantity::of(hard))
+        else {
+            return Err(ChargeError::StatusUnknown {
+                quota: quota.to_owned(),
+                resource: name.clone(),
+            });
+        };
+        if used.plus(*amount) > limit {
+            exceeded.push(
+                [*amount, used, limit]
+                    .map(|figure| format!("{name}={}", figure.written_like(hard))),
+            );
+        }
+    }
+    if exceeded.is_empty() {
+        return Ok(());
+    }
+    let [requested, used, limited] = [0, 1, 2].map(|at| {
+        exceeded
+            .iter()
+            .map(|row| &*row[at])
+            .collect::<Vec<_>>()
+            .join(",")
+    });
+    Err(ChargeError::Exceeded {
+        quota: quota.to_owned(),
+        requested,
+        used,
+        limited,
+    })
+}
+
 /// The quota usage of one object.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use coracle_api::resources::{DEPLOYMENT, DEPLOYMENTS, PODS, REPLICA_SETS};
+use coracle_api::resources::{DEPLOYMENT, DEPLOYMENTS, NODES, PODS, REPLICA_SETS};
 use coracle_api::typed::{Workload, WorkloadSpec, WorkloadStatus};
 use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Fields, Object, ObjectKey};
@@ -14,6 +14,7 @@ use coracle_base::{Collect as _, OrderBy as _};
 use coracle_store::{ORPHANED_IN, View};
 use serde_json::{Value, json};
 
+use crate::node_lifecycle::taint_eviction::given_up_pods;
 use crate::object::{
     conditions_of, controller_key, controller_reference, notice, owner_references, patch,
     selector_of, uncached_value_of, warning,
@@ -44,6 +45,11 @@ impl Controller for DeploymentController {
             }),
             Watch::of_metadata(PODS, recreating_deployment_of_pod).when(|old, new| {
                 is_terminal(new.attribute("status.phase")) || old.metadata() != new.metadata()
+            }),
+            Watch::of_latest(NODES, |view, node| {
+                let pods = given_up_pods(view, node).into_iter();
+                pods.flat_map(|pod| recreating_deployment_of_pod(view, pod))
+                    .collect()
             }),
         ]
     }

@@ -13,6 +13,8 @@ mod tally;
 mod tests;
 mod verdict;
 
+pub(crate) use self::policy::is_last_attempt;
+
 use std::time::Duration;
 
 use coracle_api::resources::{JOB, JOBS, NAMESPACES, PODS};

@@ -10,12 +10,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::resources::NODES;
 use coracle_api::{FOREGROUND, ORPHAN, Object, ObjectKey, OwnerReference, Uid};
 use coracle_store::View;
 use serde_json::json;
 
 use crate::cleanup::aggregated;
 use crate::manager::ACTIONS_MAX;
+use crate::mobility::is_given_up;
+use crate::node_lifecycle::taint_eviction::given_up_pods;
 use crate::object::{
     delete_unchanged, is_held_by, owner_references, patch, set_finalizer, warning,
 };
@@ -45,7 +48,13 @@ impl Controller for GarbageCollector {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::every(affected_keys).when(|old, new| old.metadata() != new.metadata())]
+        vec![
+            Watch::every(affected_keys).when(|old, new| old.metadata() != new.metadata()),
+            Watch::of_latest(NODES, |view, node| {
+                let pods = given_up_pods(view, node).into_iter();
+                pods.flat_map(|pod| affected_keys(view, pod)).collect()
+            }),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -286,6 +295,7 @@ fn delete_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
             .iter()
             .any(|reference| reference.uid == *uid && reference.block_owner_deletion == Some(true));
         blocks
+            && !is_given_up(view, dependent)
             && dependent
                 .metadata()
                 .uid

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::cluster::aggregation::CONTENT_REMAINING;
-use coracle_api::resources::{API_SERVICES, KEY_VALUES, NAMESPACE, NAMESPACES, PODS};
+use coracle_api::resources::{API_SERVICES, KEY_VALUES, NAMESPACE, NAMESPACES, NODES, PODS};
 use coracle_api::typed::Namespace;
 use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_base::OrderBy as _;
@@ -14,7 +14,10 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::cleanup::aggregated;
+use crate::cleanup::pod_garbage_collector::force;
 use crate::manager::ACTIONS_MAX;
+use crate::mobility::is_given_up;
+use crate::node_lifecycle::taint_eviction::given_up_pods;
 use crate::object::{conditions_of, delete, patch_status, read, set_condition};
 use crate::workload::REST_PER_POD;
 use crate::{Action, Context, Controller, Outcome, Refusals, Watch};
@@ -35,6 +38,11 @@ impl Controller for NamespaceController {
             Watch::own(NAMESPACES),
             Watch::every(terminating_namespace_of),
             Watch::of(API_SERVICES, all_terminating),
+            Watch::of_latest(NODES, |view, node| {
+                let pods = given_up_pods(view, node).into_iter();
+                pods.flat_map(|pod| terminating_namespace_of(view, pod))
+                    .collect()
+            }),
         ]
     }
 
@@ -88,7 +96,8 @@ impl Controller for NamespaceController {
             );
         }
         let status = patch_status(&object, &value, json!({"conditions": conditions}));
-        let actions = status.into_iter().chain(deletions).collect();
+        let mut actions: Vec<Action> = status.into_iter().chain(deletions).collect();
+        actions.extend(remove_given_up(context, &key.name));
         // Every deletion triggers another reconcile, which reads all remaining objects. Pause in
         // proportion to their number.
         let rest = REST_PER_POD
@@ -103,6 +112,17 @@ impl Controller for NamespaceController {
             rest,
         }
     }
+}
+
+/// Removes the pods that only a lost node could remove otherwise. It stops them when it returns.
+fn remove_given_up(context: Context<'_>, namespace: &str) -> Vec<Action> {
+    let pods = context.view.list(&PODS, Some(namespace));
+    let pods = pods
+        .filter(|pod| pod.metadata().deletion_grace_period_seconds != Some(0))
+        .filter(|pod| is_given_up(context.view, pod));
+    let batch = context.refusals.pick(pods, ACTIONS_MAX, |pod| pod.key());
+    let remove = |pod: &Arc<Object>| force(pod.key(), pod.metadata().uid.clone());
+    batch.into_iter().map(remove).collect()
 }
 
 fn terminating_namespace_of(view: &View, object: &Object) -> Vec<ObjectKey> {

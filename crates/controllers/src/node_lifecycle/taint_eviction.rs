@@ -2,29 +2,34 @@
 //! expired.
 //!
 //! On a member that is down, a pod with only the default toleration is an exception: it is deleted
-//! within seconds if it can be [replaced](super::replacement), and otherwise not at all.
+//! within seconds if it [may move](crate::mobility), and otherwise not at all. No toleration lets
+//! a pod leave its data behind on such a member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::cluster::settings::{FAST_TOLERATION, KUBERNETES_TOLERATION};
-use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS};
-use coracle_api::storage::{self, attribute};
-use coracle_api::typed::{Node, PersistentVolume, Workload, seconds};
+use coracle_api::resources::{NODES, PODS};
+use coracle_api::storage::data::Place;
+use coracle_api::typed::{Node, Workload, seconds};
 use coracle_api::workload::taint::{NOT_READY, Taint, UNREACHABLE, tolerations_of};
 use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::{Collect as _, Instant, LookupMap, Now, Timestamp};
 use coracle_store::View;
 use serde_json::json;
 
-use super::replacement::{Plans, has_started};
+use super::plans::Plans;
+use crate::mobility::{Stay, data_of, is_bound_to_data, is_given_up};
 use crate::node::NodeHealth;
 use crate::object::{
     conditions_of, delete, notice, patch_status, read, set_condition, value_of, warning,
 };
 use crate::storage::replicated_volume::failover::{RECHECK_INTERVAL, RETURN_GRACE};
 use crate::{Action, Context, Controller, Outcome, Watch};
+
+/// The reason of the condition `DisruptionTarget` of a pod that this controller has evicted.
+pub(crate) const EVICTED: &str = "DeletionByTaintManager";
 
 #[derive(Debug, Default)]
 pub(crate) struct TaintEvictionController {
@@ -42,21 +47,17 @@ struct Waiting {
     /// When each `NoExecute` taint of its node was first seen, by key. This stands in for a missing
     /// `timeAdded`. As in Kubernetes, a new leader starts counting again.
     first_seen: BTreeMap<String, Timestamp>,
-    hold: Hold,
+    delay: Delay,
 }
 
 /// What delays the failover of a pod.
-#[derive(Debug, Default, PartialEq, Eq)]
-enum Hold {
-    #[default]
-    Nothing,
-    /// Only one node is ready, so it may be the one that is cut off.
-    Isolation,
-    /// The pod would get no working replacement.
-    Tie,
-    /// One of these has ended, perhaps because machines are coming back. The pod's own has until
-    /// this time.
-    Until(Instant),
+#[derive(Debug, Default)]
+struct Delay {
+    /// Why the pod stayed at the last look.
+    reason: Option<Stay>,
+    /// When such a reason ends, machines may be coming back. They often return together, so the
+    /// pod's node has until this time to return too.
+    until: Instant,
 }
 
 impl TaintEvictionController {
@@ -75,15 +76,17 @@ impl TaintEvictionController {
         if NodeHealth::under(view, pod).is_some_and(|node| node.ready == "True") {
             return RECHECK_INTERVAL;
         }
+        // A replicated claim replaces its pods itself.
+        if data_of(view, pod).place() == Place::Replicated {
+            return RECHECK_INTERVAL;
+        }
         let settings = view.settings();
         let first_seen = waiting.first_seen[&taint.key];
         let expiry = tainted_since(pod, taint, first_seen) + settings.pod_toleration();
         let mut left = expiry.saturating_since(now.wall);
-        // A replicated claim replaces its pods itself, and all of them or none.
         let is_early = !left.is_zero()
             && settings.pod_toleration_seconds.is_none()
-            && taint.key == UNREACHABLE
-            && !mounts_replicated_claim(view, pod);
+            && taint.key == UNREACHABLE;
         if is_early {
             // The leader's clock may have been set back since it first saw the taint.
             let since = first_seen.min(now.wall);
@@ -95,30 +98,33 @@ impl TaintEvictionController {
             // The setting may change meanwhile.
             return left.min(RECHECK_INTERVAL);
         }
-        if is_early && has_started(pod) && !has_two_ready_nodes(view) {
-            waiting.hold = Hold::Isolation;
-            return RECHECK_INTERVAL;
-        }
-        if let Some(tie) = self.plans.tie(context, pod) {
-            if std::mem::replace(&mut waiting.hold, Hold::Tie) != Hold::Tie {
-                let node = pod.attribute("spec.nodeName");
-                let message = format!("Node {node} is down, but the pod is not evicted. {tie}");
-                events.push(warning(pod, "FailoverBlocked", message));
+        let has_served = pod.attribute("status.phase") != "Pending";
+        let reason = if is_early && has_served && !has_two_ready_nodes(view) {
+            Some(Stay::Isolation)
+        } else {
+            self.plans.reason_to_stay(context, pod)
+        };
+        let delay = &mut waiting.delay;
+        let before = std::mem::replace(&mut delay.reason, reason);
+        let Some(reason) = &delay.reason else {
+            if before.is_some() {
+                delay.until = now.mono + RETURN_GRACE;
             }
-            return RECHECK_INTERVAL;
+            return delay.until.saturating_since(now.mono);
+        };
+        // Isolation ends by itself, so it is not worth a warning.
+        let was_reported = before.is_some_and(|before| before != Stay::Isolation);
+        if !was_reported && *reason != Stay::Isolation {
+            let node = pod.attribute("spec.nodeName");
+            let message = format!("Node {node} is down, but the pod is not evicted. {reason}");
+            events.push(warning(pod, "FailoverBlocked", message));
         }
-        match waiting.hold {
-            Hold::Nothing => Duration::ZERO,
-            Hold::Until(end) => end.saturating_since(now.mono),
-            Hold::Isolation | Hold::Tie => {
-                waiting.hold = Hold::Until(now.mono + RETURN_GRACE);
-                RETURN_GRACE
-            }
-        }
+        RECHECK_INTERVAL
     }
 }
 
-/// Whether a taint means that a member is down, and the pod has only the default toleration for it.
+/// Whether a taint means that a member is down, and the cluster decides about the pod's eviction.
+/// It does if the pod has only the default toleration, or would be evicted from its data.
 fn is_left_to_cluster(view: &View, pod: &Object, taint: &Taint) -> bool {
     let is_member = NodeHealth::under(view, pod).is_some_and(|node| node.has_fast_failover);
     if !is_member || !matches!(taint.key.as_str(), UNREACHABLE | NOT_READY) {
@@ -132,22 +138,14 @@ fn is_left_to_cluster(view: &View, pod: &Object, taint: &Taint) -> bool {
         let mut tolerations = Workload(&owner).spec().template().spec().tolerations();
         tolerations.any(|toleration| toleration.tolerates(taint))
     });
-    toleration.is_some_and(|time| defaults.contains(&time)) && !is_in_template
+    let is_default = toleration.is_some_and(|time| defaults.contains(&time)) && !is_in_template;
+    is_default || (toleration.is_some() && is_bound_to_data(view, pod))
 }
 
 fn has_two_ready_nodes(view: &View) -> bool {
     let nodes = view.list(&NODES, None);
     let health = nodes.filter_map(|node| view.typed::<NodeHealth>(node.key()));
     health.filter(|node| node.ready == "True").nth(1).is_some()
-}
-
-fn mounts_replicated_claim(view: &View, pod: &Object) -> bool {
-    storage::claims_of(pod).any(|claim| {
-        let claim = storage::claim_attribute(&claim);
-        view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, &claim)
-            .filter_map(|volume| value_of(view, volume))
-            .any(|volume| PersistentVolume(&volume).replicated_handle().is_some())
-    })
 }
 
 /// Returns the time from which a pod's toleration counts.
@@ -199,13 +197,13 @@ impl Controller for TaintEvictionController {
             .partition(|taint| is_left_to_cluster(context.view, pod, taint));
         let mut wait = deadline(pod, &others, &first_seen, now).map(|at| at.saturating_since(now));
         let was_waiting = before.is_some();
-        let hold = before
-            .map(|before| before.hold)
+        let delay = before
+            .map(|before| before.delay)
             .filter(|_| !outages.is_empty());
         let mut waiting = Waiting {
             uid,
             first_seen,
-            hold: hold.unwrap_or_default(),
+            delay: delay.unwrap_or_default(),
         };
         let mut actions = Vec::new();
         if let Some(taint) = outages.first() {
@@ -264,6 +262,14 @@ fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
         .collect()
 }
 
+/// Returns the pods of a node that are [given up](is_given_up). A controller that waits for deleted
+/// pods watches the nodes with this, because a pod may be deleted before its node is lost.
+pub(crate) fn given_up_pods<'a>(view: &'a View, node: &Object) -> Vec<&'a Arc<Object>> {
+    let keys = pods_of_node(view, node);
+    let pods = keys.iter().filter_map(|key| view.object(key));
+    pods.filter(|pod| is_given_up(view, pod)).collect()
+}
+
 const NO_EXECUTE: &[u8] = br#""effect":"NoExecute""#;
 
 /// The next value of [`Waiting::first_seen`]. A taint that was removed is forgotten.
@@ -319,7 +325,7 @@ fn evict(context: Context<'_>, pod: &Arc<Object>) -> Vec<Action> {
             &mut conditions,
             "DisruptionTarget",
             "True",
-            "DeletionByTaintManager",
+            EVICTED,
             message,
             context.now.wall,
         );

@@ -100,7 +100,8 @@ fn scenarios() -> Vec<(&'static str, String)> {
         ("rebalance-controller", format!("node/a {MEMBER} Ready=True spec.unschedulable=true
             node/b {MEMBER} Ready=True
             node/c {MEMBER} Ready=True
-            rs/web replicas=2
+            deployment/web replicas=2 spec.strategy.rollingUpdate.maxSurge=1
+            rs/web owner=deployment/web replicas=2
             pod/p owner=rs/web node=a ready=true
             pod/q owner=rs/web node=a ready=true")),
     ]

@@ -1,33 +1,32 @@
 //! Moves the pods of a stopping node, and reports the progress in its condition [`PODS_MOVED`].
 //!
-//! Pods with claims are left alone. Their node stops them, so that they save their data even
-//! without a leader, and a replicated claim then fails over.
+//! Pods with data are left alone. Their node stops them, so that they save it even without a
+//! leader, and a replicated claim then fails over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_api::resources::{NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
-use coracle_api::storage::claims_of;
-use coracle_api::typed::{AnyObject, Node};
+use coracle_api::resources::{NODES, PODS};
+use coracle_api::storage::data::Place;
+use coracle_api::typed::Node;
 use coracle_api::well_known::PODS_MOVED;
-use coracle_api::workload::taint::{Taint, UNSCHEDULABLE, tolerations_of};
+use coracle_api::workload::taint::UNSCHEDULABLE;
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Instant;
-use coracle_scheduler::Forecast;
 use coracle_store::View;
 use serde_json::json;
 
 use super::{allowed_surge, begin_move, controller_of, count_pods, replicas_of};
+use crate::mobility::{
+    Occasion, data_of, forecast_without, has_quota_for_another, reason_to_stay, staying_pods,
+};
 use crate::node::is_member_node;
 use crate::object::{
     conditions_of, delete, notice, patch_status, remove_condition, set_condition, uncached_value_of,
 };
 use crate::pod::PodEntry;
 use crate::workload::REST_PER_POD;
-use crate::{
-    Action, Context, Controller, Failure, Outcome, Watch, is_never_evicted, needed_host_path,
-    obstacle_to_replacing,
-};
+use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// How often a handover is checked. Watching pods instead would cost time while no node stops.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -48,10 +47,19 @@ pub(crate) struct HandoverController {
 #[derive(Debug, Default)]
 struct Handover {
     began: Option<Instant>,
-    /// Whether each pod can run elsewhere.
-    can_move: BTreeMap<ObjectKey, bool>,
+    fates: BTreeMap<ObjectKey, Fate>,
     /// How many ready pods each controller had before the first of them was deleted.
     ready_before: BTreeMap<ObjectKey, usize>,
+}
+
+/// What becomes of a pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    /// This controller moves it.
+    Moves,
+    /// Its replicated claim moves it.
+    FailsOver,
+    Stays,
 }
 
 /// The state of a handover. It names workloads, not pods.
@@ -127,7 +135,7 @@ impl Controller for HandoverController {
         } else {
             elapsed / SLOWDOWN
         };
-        let cost = REST_PER_POD * handover.can_move.len() as u32;
+        let cost = REST_PER_POD * handover.fates.len() as u32;
         Outcome {
             actions: report.into_iter().chain(progress.actions).collect(),
             requeue_after: Some(CHECK_INTERVAL + cost + backoff),
@@ -144,39 +152,35 @@ impl Handover {
     fn advance<'a>(&mut self, context: Context<'a>, node: &str) -> Progress<'a> {
         let view = context.view;
         let mut progress = Progress::default();
-        let mut forecast = None;
         let mut leaving: BTreeMap<&ObjectKey, Vec<&PodEntry>> = BTreeMap::new();
         let pods = view.indexed(&PODS, "spec.nodeName", node);
-        for entry in pods.filter_map(|pod| context.pods.pod(pod.key())) {
+        let pods: Vec<&PodEntry> = pods
+            .filter(|pod| {
+                !is_daemon(pod) && pod.metadata().deletion_grace_period_seconds != Some(0)
+            })
+            .filter_map(|pod| context.pods.pod(pod.key()))
+            .collect();
+        self.decide(view, node, &pods);
+        for entry in pods {
             let pod: &Object = &entry.object;
-            let grace = pod.metadata().deletion_grace_period_seconds;
-            let is_daemon = pod
-                .metadata()
-                .controller()
-                .is_some_and(|it| it.kind == "DaemonSet");
-            if is_daemon || grace == Some(0) || claims_of(pod).next().is_some() {
-                continue;
-            }
             let workload = view.workload_of(pod).key();
             if entry.is_terminating() {
-                progress.awaited.insert(workload);
-                if grace > Some(GRACE_SECONDS_MAX) {
-                    progress.actions.extend(shorten_grace(pod));
+                // The node itself waits for a pod with data, and gives it its whole grace period.
+                if !data_of(view, pod).needs_orderly_exit() {
+                    progress.awaited.insert(workload);
+                    if pod.metadata().deletion_grace_period_seconds > Some(GRACE_SECONDS_MAX) {
+                        progress.actions.extend(shorten_grace(pod));
+                    }
                 }
                 continue;
             }
             if entry.pod.is_terminal() {
                 continue;
             }
-            let can_move = *self.can_move.entry(pod.key().clone()).or_insert_with(|| {
-                is_replaceable(view, pod)
-                    && forecast
-                        .get_or_insert_with(|| Forecast::new(view).without(node))
-                        .replace(pod, &BTreeSet::new())
-                        .is_ok()
-            });
+            let fate = self.fates[pod.key()];
             match controller_of(view, pod) {
-                Some(owner) if can_move || entry.is_moving() => {
+                _ if fate == Fate::FailsOver => {}
+                Some(owner) if fate == Fate::Moves || entry.is_moving() => {
                     progress.awaited.insert(workload);
                     leaving.entry(owner.key()).or_default().push(entry);
                 }
@@ -200,6 +204,38 @@ impl Handover {
         progress
     }
 
+    /// Gives a fate to each active pod that has none yet.
+    fn decide(&mut self, view: &View, node: &str, pods: &[&PodEntry]) {
+        let mut undecided = Vec::new();
+        for entry in pods {
+            let pod: &Object = &entry.object;
+            if !entry.is_active() || self.fates.contains_key(pod.key()) {
+                continue;
+            }
+            // The claim's failover looks for room itself, once its copies have noticed the stop.
+            if data_of(view, pod).place() == Place::Replicated
+                && reason_to_stay(view, pod, Occasion::Stop).is_none()
+            {
+                self.fates.insert(pod.key().clone(), Fate::FailsOver);
+            } else {
+                undecided.push(pod);
+            }
+        }
+        if undecided.is_empty() {
+            return;
+        }
+        let mut forecast = forecast_without(view, node);
+        let staying = staying_pods(view, &mut forecast, &undecided, Occasion::Stop);
+        for pod in undecided {
+            let fate = if staying.contains_key(pod.key()) {
+                Fate::Stays
+            } else {
+                Fate::Moves
+            };
+            self.fates.insert(pod.key().clone(), fate);
+        }
+    }
+
     /// Begins to replace pods of one controller, as many as its strategy allows.
     fn replace(
         &mut self,
@@ -209,7 +245,7 @@ impl Handover {
         pods: &[&PodEntry],
     ) -> Vec<Action> {
         let cause = format!("node {node} is stopping");
-        let surge = if is_at_quota(owner) {
+        let surge = if is_at_quota(context, owner, &pods[0].object) {
             0
         } else {
             allowed_surge(context.view, owner)
@@ -260,22 +296,20 @@ fn names(workloads: &BTreeSet<&ObjectKey>) -> String {
     }
 }
 
-/// Whether another node with room would get a replacement, and nothing would be lost. A Job would
-/// count a failure.
-fn is_replaceable(view: &View, pod: &Object) -> bool {
-    let kinds = [REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS];
-    controller_of(view, pod).is_some_and(|owner| kinds.contains(&owner.key().resource))
-        && obstacle_to_replacing(view, pod).is_none()
-        && needed_host_path(pod).is_none()
-        && !is_never_evicted(pod)
-        && !Taint::no_schedule(UNSCHEDULABLE).is_tolerated(&tolerations_of(pod))
+fn is_daemon(pod: &Object) -> bool {
+    let owner = pod.metadata().controller();
+    owner.is_some_and(|owner| owner.kind == "DaemonSet")
 }
 
-/// Whether a ResourceQuota keeps a ReplicaSet from creating another pod.
-fn is_at_quota(set: &Object) -> bool {
-    let value = uncached_value_of(set);
-    let failure = AnyObject(&value).conditions().of_type("ReplicaFailure");
-    failure.message().contains("exceeded quota")
+/// Whether a ResourceQuota keeps a set from creating the replacement that it needs next.
+fn is_at_quota(context: Context<'_>, set: &Object, pod: &Object) -> bool {
+    let moving = count_pods(context, set, |it| it.moving);
+    let active = count_pods(context, set, |it| it.active);
+    // The replacements of this set may themselves have filled the quota, and then all is well.
+    let lacks_replacement = moving == 0 || active < replicas_of(set) + moving;
+    // A pod that is exiting is about to make room.
+    let is_any_exiting = count_pods(context, set, |it| it.terminating) > 0;
+    lacks_replacement && !is_any_exiting && !has_quota_for_another(context.view, pod)
 }
 
 fn shorten_grace(pod: &Object) -> [Action; 2] {

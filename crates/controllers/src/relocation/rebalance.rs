@@ -1,7 +1,7 @@
-//! Spreads the replicas of each ReplicaSet again after a member's node has returned or joined.
+//! Spreads the replicas of each Deployment again after a member's node has returned or joined.
 //!
-//! A pod moves only if it has no files, its workload allows an extra pod, and the scheduler would
-//! put that one on a node with at least two replicas fewer.
+//! A pod moves only if it [may](crate::mobility), and the scheduler would put its replacement on a
+//! node with at least two replicas fewer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
 use coracle_api::resources::{NODES, REPLICA_SETS};
-use coracle_api::storage::claims_of;
-use coracle_api::typed::{Node, Pod};
+use coracle_api::typed::Node;
 use coracle_api::workload::pod::is_declared;
 use coracle_api::{Object, ObjectKey, Revision};
 use coracle_base::Instant;
 use coracle_scheduler::Forecast;
 use coracle_store::View;
 
-use super::{allowed_surge, begin_move, controller_of, count_pods, replicas_of};
+use super::{begin_move, controller_of, count_pods, replicas_of};
+use crate::mobility::{Occasion, reason_to_stay};
 use crate::node::is_member_node;
 use crate::object::uncached_value_of;
-use crate::{Action, Context, Controller, Outcome, Watch, needed_host_path, obstacle_to_replacing};
+use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How long a node must stay before it gets pods back. A laptop may only have been opened briefly.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
@@ -30,11 +30,13 @@ const MOVES_MAX: usize = 8;
 /// A pass reads all nodes and pods. In a larger cluster, a lost node's pods don't pile up anyway.
 const NODES_MAX: usize = 32;
 
-/// Its only key stands for the whole cluster. To a new leader, all nodes have just returned.
+/// Its only key stands for the whole cluster.
 #[derive(Debug, Default)]
 pub(crate) struct RebalanceController {
     /// The members' nodes that took pods at the last reconcile.
     schedulable: BTreeSet<Arc<str>>,
+    /// Whether there has been a reconcile. To a new leader, the nodes have not all just returned.
+    has_begun: bool,
     /// `None` if nothing is left to do until another node returns.
     next_pass: Option<Instant>,
     /// Each set's last move. One that has not helped is the last, so pods cannot move in circles.
@@ -69,7 +71,14 @@ impl Controller for RebalanceController {
         }
         let now = context.now.mono;
         let schedulable = schedulable_nodes(context.view);
-        if schedulable.len() > 1 && !schedulable.is_subset(&self.schedulable) {
+        let has_gained_node = if self.has_begun {
+            !schedulable.is_subset(&self.schedulable)
+        } else {
+            // The previous leader may have been waiting for a node to settle.
+            schedulable.iter().any(|node| is_settling(context, node))
+        };
+        self.has_begun = true;
+        if schedulable.len() > 1 && has_gained_node {
             self.next_pass = Some(now + SETTLE_TIME);
             self.attempts.clear();
         }
@@ -122,9 +131,7 @@ impl RebalanceController {
             if has_failed
                 || !self.schedulable.iter().any(is_better)
                 || !is_at_rest(context, set)
-                || allowed_surge(view, set) == 0
-                || obstacle_to_replacing(view, pod).is_some()
-                || has_files(pod)
+                || reason_to_stay(view, pod, Occasion::Rebalancing).is_some()
             {
                 continue;
             }
@@ -180,6 +187,17 @@ fn schedulable_nodes(view: &View) -> BTreeSet<Arc<str>> {
         .collect()
 }
 
+/// Whether a node has become ready so recently that no pass can have given it pods yet.
+fn is_settling(context: Context<'_>, node: &str) -> bool {
+    let node = context.view.object(&ObjectKey::new(NODES, "", node));
+    let since = node.and_then(|node| {
+        Node(&uncached_value_of(node))
+            .ready()
+            .last_transition_time()
+    });
+    since.is_some_and(|since| context.now.wall <= since + SETTLE_TIME + PASS_INTERVAL)
+}
+
 /// Whether all replicas are ready, and neither a move nor a rollout is in progress.
 fn is_at_rest(context: Context<'_>, set: &Object) -> bool {
     let active = |set: &Object| count_pods(context, set, |it| it.active);
@@ -191,13 +209,4 @@ fn is_at_rest(context: Context<'_>, set: &Object) -> bool {
     all == replicas_of(set)
         && all == count_pods(context, set, |it| it.ready)
         && count_pods(context, set, |it| it.moving) == 0
-}
-
-fn has_files(pod: &Object) -> bool {
-    let value = uncached_value_of(pod);
-    let has_empty_dir = Pod(&value)
-        .spec()
-        .volumes()
-        .any(|it| it.empty_dir().exists());
-    has_empty_dir || claims_of(pod).next().is_some() || needed_host_path(pod).is_some()
 }

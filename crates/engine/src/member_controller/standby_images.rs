@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use coracle_api::cluster::images::CONTAINER_HANDLER;
 use coracle_api::events::{EventRecord, EventType};
-use coracle_api::resources::{CRON_JOBS, NODES, PERSISTENT_VOLUMES, PODS, SECRETS};
-use coracle_api::storage::{attribute, claim_attribute};
+use coracle_api::resources::{CRON_JOBS, NODES, PODS, SECRETS};
 use coracle_api::typed::{Container, Node, Pod};
 use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Instant;
-use coracle_controllers::{Watch, needed_host_path, obstacle_to_replacing};
+use coracle_controllers::Watch;
+use coracle_controllers::mobility::{Occasion, is_bound_to_data, reason_to_stay};
 use coracle_node::pull_logins;
 use coracle_runtime::{Login, PullPolicy, RuntimeKind, canonical_image_name};
-use coracle_scheduler::{NodeRuntimes, allows, lasting_claims};
+use coracle_scheduler::{NodeRuntimes, allows};
 use coracle_store::View;
 
 use super::{
@@ -218,9 +218,7 @@ impl StandbyImages {
             let newest = *pods
                 .iter()
                 .max_by_key(|pod| pod.metadata().creation_timestamp)?;
-            let has_successor =
-                owner.resource == CRON_JOBS || obstacle_to_replacing(view, newest).is_none();
-            if !has_successor || has_local_files(view, newest) || !allows(node, newest) {
+            if !may_need_another_node(view, owner, newest) || !allows(node, newest) {
                 continue;
             }
             let value = newest.value(None);
@@ -316,16 +314,13 @@ fn next_image() -> Step<StandbyImages> {
     Step::end(Requeue::After(Duration::ZERO))
 }
 
-fn has_local_files(view: &View, pod: &Object) -> bool {
-    let is_local = |claim: &ObjectKey| {
-        view.indexed(
-            &PERSISTENT_VOLUMES,
-            attribute::CLAIM,
-            &claim_attribute(claim),
-        )
-        .any(|volume| !volume.attribute(attribute::NODE).is_empty())
-    };
-    needed_host_path(pod).is_some() || lasting_claims(view, pod).iter().any(is_local)
+fn may_need_another_node(view: &View, owner: &ObjectKey, pod: &Object) -> bool {
+    // The next run of a CronJob gets a new pod, whatever becomes of this one.
+    if owner.resource == CRON_JOBS {
+        return !is_bound_to_data(view, pod);
+    }
+    let mut occasions = [Occasion::Loss, Occasion::Stop].into_iter();
+    occasions.any(|occasion| reason_to_stay(view, pod, occasion).is_none())
 }
 
 impl MemberController for StandbyImages {

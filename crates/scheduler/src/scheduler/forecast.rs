@@ -15,22 +15,11 @@ use super::{Scheduler, WATCHED};
 use crate::pod_info::PodInfo;
 use crate::preempt::{Preemption, preempt};
 use crate::reasons::summary;
+use crate::stay::Stay;
 use crate::volumes::Volumes;
 
 /// How often a replacement is tried. It may need another pod beside it, or be preempted.
 const ROUNDS_MAX: usize = 4;
-
-/// Why a pod's replacement would not start.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum Misfit {
-    #[error("No other node has its image {0}.")]
-    Image(String),
-    /// Holds the scheduler's message.
-    #[error("It fits nowhere else: {0}")]
-    Unschedulable(String),
-    #[error("A pod of higher priority would take its place.")]
-    Preempted,
-}
 
 /// Returns the claims that a pod's replacement would get, which excludes ephemeral ones.
 pub fn lasting_claims(view: &View, pod: &Object) -> BTreeSet<ObjectKey> {
@@ -105,7 +94,7 @@ impl<'a> Forecast<'a> {
 
     /// Places the replacements of evicted pods, and of those that they preempt. Returns the pods
     /// that get none.
-    pub fn replace_all(&mut self, mut pending: Vec<ObjectKey>) -> BTreeMap<ObjectKey, Misfit> {
+    pub fn replace_all(&mut self, mut pending: Vec<ObjectKey>) -> BTreeMap<ObjectKey, Stay> {
         let view = self.view;
         let mut unplaced = BTreeMap::new();
         for _ in 0..ROUNDS_MAX {
@@ -114,10 +103,10 @@ impl<'a> Forecast<'a> {
                 match self.replace(pod, &lasting_claims(view, pod)) {
                     Ok(victims) => {
                         unplaced.remove(pod.key());
-                        unplaced.extend(victims.into_iter().map(|key| (key, Misfit::Preempted)));
+                        unplaced.extend(victims.into_iter().map(|key| (key, Stay::Preempted)));
                     }
-                    Err(misfit) => {
-                        unplaced.entry(pod.key().clone()).or_insert(misfit);
+                    Err(reason) => {
+                        unplaced.entry(pod.key().clone()).or_insert(reason);
                     }
                 }
             }
@@ -136,7 +125,7 @@ impl<'a> Forecast<'a> {
         &mut self,
         pod: &Object,
         claims: &BTreeSet<ObjectKey>,
-    ) -> Result<Vec<ObjectKey>, Misfit> {
+    ) -> Result<Vec<ObjectKey>, Stay> {
         let old = PodInfo::of(pod, &mut self.scheduler.shared).expect("a stored pod has a UID");
         let pod = Arc::new(PodInfo {
             node_name: String::new(),
@@ -144,10 +133,10 @@ impl<'a> Forecast<'a> {
             ..old
         });
         if let Some(image) = pod.images.iter().find(|image| self.is_lost(image)) {
-            return Err(Misfit::Image(image.clone()));
+            return Err(Stay::Image(image.clone()));
         }
         let volumes = Volumes::of(self.view, &self.scheduler.cluster, &pod, &|_| false)
-            .map_err(|error| Misfit::Unschedulable(format!("{error}.")))?;
+            .map_err(|error| Stay::Unschedulable(format!("{error}.")))?;
         let found = self
             .scheduler
             .find(self.view, &pod, &volumes, &mut Rng::seeded(0));
@@ -172,7 +161,7 @@ impl<'a> Forecast<'a> {
             return Ok(victims.into_iter().map(|victim| victim.pod).collect());
         }
         let reasons = refusals.iter().flat_map(|(_, refusal)| refusal.reasons());
-        Err(Misfit::Unschedulable(if refusals.is_empty() {
+        Err(Stay::Unschedulable(if refusals.is_empty() {
             "no node is left.".to_owned()
         } else {
             summary(refusals.len(), reasons)

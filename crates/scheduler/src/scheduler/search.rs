@@ -3,9 +3,8 @@
 
 use std::sync::Arc;
 
-use coracle_api::resources::{NAMESPACES, NODES, PODS};
+use coracle_api::Object;
 use coracle_api::workload::taint::{UNREACHABLE, UNSCHEDULABLE};
-use coracle_api::{Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
 
@@ -131,39 +130,6 @@ impl Scheduler {
                 .collect()
         })
     }
-}
-
-/// Returns whether a scheduled pod's replacement would fit on one of `nodes` without preemption,
-/// once the pods on its present node are gone. Pods on any further nodes are not considered.
-pub fn fits_elsewhere(view: &View, pod: &Object, nodes: &[&str]) -> bool {
-    let present = pod.attribute("spec.nodeName");
-    let mut scheduler = Scheduler::new();
-    let others = || nodes.iter().copied().filter(|name| *name != present);
-    // The present node is included, because it knows which runtime the pod's images need.
-    let stored_nodes = others()
-        .chain([present])
-        .filter_map(|name| view.object(&ObjectKey::new(NODES, "", name)));
-    let pods = others().flat_map(|name| view.indexed(&PODS, "spec.nodeName", name));
-    for object in view.list(&NAMESPACES, None).chain(stored_nodes).chain(pods) {
-        scheduler.take(object);
-    }
-    // Leave the present node no room, so that the search cannot prefer it.
-    if let Some(node) = scheduler.cluster.node(present) {
-        let name = Arc::clone(&node.name);
-        let mut spec = node.spec.clone();
-        spec.pods_max = 0;
-        scheduler.cluster.set_node(&name, spec);
-    }
-    let Some(mut replacement) = PodInfo::of(pod, &mut scheduler.shared) else {
-        return false;
-    };
-    replacement.node_name.clear();
-    let replacement = Arc::new(replacement);
-    let Ok(volumes) = Volumes::of(view, &scheduler.cluster, &replacement, &|_| false) else {
-        return false;
-    };
-    let found = scheduler.find(view, &replacement, &volumes, &mut Rng::seeded(0));
-    found.is_ok()
 }
 
 /// Returns whether a node's labels and taints allow a pod, however full the node is.

@@ -4,7 +4,7 @@
 //! limit in log order. Concurrent writes therefore never exceed a quota, and do not conflict while
 //! it has room. The quota controller releases amounts that are no longer used.
 
-use coracle_api::cluster::quota::{Quota, Usage};
+use coracle_api::cluster::quota::{Quota, Usage, check_room};
 use coracle_api::json::{entries, items, text};
 use coracle_api::resources::RESOURCE_QUOTAS;
 use coracle_api::{Quantity, Status};
@@ -76,8 +76,7 @@ pub(super) fn charges(
         };
         let amounts: Vec<_> = names.filter_map(growth).collect();
         // This check uses the current view. The store repeats it when it applies the charge.
-        check_capacity(&key.name, status, &amounts)
-            .map_err(|error| forbidden(error.to_string()))?;
+        check_room(&key.name, status, &amounts).map_err(|error| forbidden(error.to_string()))?;
         if !amounts.is_empty() {
             let amounts = amounts
                 .into_iter()
@@ -110,58 +109,4 @@ fn unspecified(spec: &Value, name: &str) -> Option<String> {
         .collect();
     names.sort_unstable();
     (!names.is_empty()).then(|| format!("{name} for: {}", names.join(",")))
-}
-
-/// The reason why a ResourceQuota rejects a charge.
-#[derive(Debug, thiserror::Error)]
-enum ChargeError {
-    #[error("status unknown for quota: {quota}, resources: {resource}")]
-    StatusUnknown { quota: String, resource: String },
-    #[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
-    Exceeded {
-        quota: String,
-        requested: String,
-        used: String,
-        limited: String,
-    },
-}
-
-fn check_capacity(
-    quota: &str,
-    status: &Value,
-    amounts: &[(String, Quantity)],
-) -> Result<(), ChargeError> {
-    let mut exceeded = Vec::new();
-    for (name, amount) in amounts {
-        let hard = &status["hard"][name];
-        let Some((used, limit)) = Quantity::of(&status["used"][name]).zip(Quantity::of(hard))
-        else {
-            return Err(ChargeError::StatusUnknown {
-                quota: quota.to_owned(),
-                resource: name.clone(),
-            });
-        };
-        if used.plus(*amount) > limit {
-            exceeded.push(
-                [*amount, used, limit]
-                    .map(|figure| format!("{name}={}", figure.written_like(hard))),
-            );
-        }
-    }
-    if exceeded.is_empty() {
-        return Ok(());
-    }
-    let [requested, used, limited] = [0, 1, 2].map(|at| {
-        exceeded
-            .iter()
-            .map(|row| &*row[at])
-            .collect::<Vec<_>>()
-            .join(",")
-    });
-    Err(ChargeError::Exceeded {
-        quota: quota.to_owned(),
-        requested,
-        used,
-        limited,
-    })
 }

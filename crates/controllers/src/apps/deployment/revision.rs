@@ -12,6 +12,7 @@ use coracle_base::OrderBy as _;
 use serde_json::{Map, Value, json};
 
 use super::{ReplicaSet, Rollout};
+use crate::mobility::is_given_up;
 use crate::object::{controller_reference, count, delete, patch};
 use crate::workload::template_hash;
 use crate::{Action, Context};
@@ -237,11 +238,10 @@ fn history_with(set: &ReplicaSet) -> Option<String> {
     Some(history)
 }
 
-/// Whether a set has any pod that may still be running. `Recreate` waits for those.
+/// Whether a set has any pod that may still be running, and that the failover has not given up.
+/// `Recreate` waits for those.
 pub(super) fn runs(context: Context<'_>, set: &ReplicaSet) -> bool {
-    context
-        .pods
-        .controlled_by(&set.object)
-        .iter()
-        .any(|(_, cohort)| cohort.active + cohort.terminating > 0)
+    let cohorts = context.pods.controlled_by(&set.object);
+    let mut pods = cohorts.iter().flat_map(|(_, cohort)| cohort.pods());
+    pods.any(|entry| !entry.pod.is_terminal() && !is_given_up(context.view, &entry.object))
 }

@@ -2,12 +2,14 @@
 
 use coracle_api::Fields;
 use coracle_api::typed::{
-    JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, PodStatus, seconds,
+    Job, JobSpec, Pod, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, PodStatus,
+    seconds,
 };
 use coracle_api::workload::pod::{DISRUPTION_TARGET, LOST_BY_NODE};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
+use super::FAILURES;
 use crate::pod::PodEntry;
 
 /// The action of a pod failure policy.
@@ -88,6 +90,28 @@ pub(super) fn failure_action(spec: JobSpec<'_>, entry: &PodEntry) -> FailureActi
         };
     }
     FailureAction::Count
+}
+
+/// Whether the Job, or the pod's index, would fail for good if the cluster disrupted this pod.
+pub(crate) fn is_last_attempt(job: Job<'_>, pod: Pod<'_>) -> bool {
+    let spec = job.spec();
+    let matches_disruption = |rule: &PodFailurePolicyRule<'_>| {
+        let mut patterns = rule.on_pod_conditions();
+        patterns.any(|pattern| pattern.r#type() == DISRUPTION_TARGET && pattern.status() == "True")
+    };
+    let rule = spec.pod_failure_policy().rules().find(matches_disruption);
+    match rule.map(PodFailurePolicyRule::action) {
+        Some("Ignore") => return false,
+        Some("FailJob" | "FailIndex") => return true,
+        _ => {}
+    }
+    let of_index = pod.metadata().annotations().get(FAILURES);
+    let of_index: i64 = of_index.and_then(|text| text.parse().ok()).unwrap_or(0);
+    let of_job = job.status().failed();
+    spec.backoff_limit().is_some_and(|limit| of_job >= limit)
+        || spec
+            .backoff_limit_per_index()
+            .is_some_and(|limit| of_index >= limit)
 }
 
 fn matching_exit(

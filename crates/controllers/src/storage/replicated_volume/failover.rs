@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use coracle_api::json::items;
 use coracle_api::resources::PODS;
-use coracle_api::typed::{Job, Workload};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Instant;
 use coracle_store::View;
@@ -16,7 +15,8 @@ use coracle_volume::placement::{CopyState, PlacedCopy, Placement};
 
 use super::{Situation, node_of, uses};
 use crate::cleanup::pod_garbage_collector::{fail_and_force, force};
-use crate::object::{delete, value_of, warning};
+use crate::mobility::{Occasion, Stay, forecast_without, staying_pods};
+use crate::object::{delete, warning};
 use crate::pod::VOLUME_FAILOVER;
 use crate::{Action, Context, Outcome};
 
@@ -44,21 +44,6 @@ impl Patience {
     pub(super) fn nodes_return(&mut self, at: Instant) {
         self.not_before = self.not_before.max(at + RETURN_GRACE);
     }
-}
-
-/// Why deleting a pod would not bring it back on another node.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
-pub enum Obstacle {
-    #[error("has no controller")]
-    NoController,
-    #[error("owns the claim, which would be deleted with it")]
-    OwnsClaim,
-    #[error("has a template that names its node")]
-    NamedNode,
-    #[error("belongs to a Job that has no retry left")]
-    LastAttempt,
-    #[error("fits on no other node that has a current copy")]
-    NoRoom,
 }
 
 /// Deletes the pods that use the volume if their node is lost and all of them can run elsewhere.
@@ -108,20 +93,17 @@ pub(super) fn replace_pods(
         .collect();
     let claim = &situation.subject.key().name;
     let cause = format!("Node {host} can no longer write to claim {claim}");
-    // One pod that stays keeps the volume, so the replacements of the others could not start.
-    for pod in pods.iter().filter(|pod| !pod.is_terminating()) {
-        if let Some(obstacle) = obstacle(context.view, situation, pod) {
-            let name = &pod.key().name;
-            let message = format!("{cause}, but pod {name} is not deleted, because it {obstacle}");
-            return Outcome {
-                actions: vec![
-                    warning(situation.subject, "FailoverBlocked", &message),
-                    warning(pod, "FailoverBlocked", &message),
-                ],
-                requeue_after: Some(RECHECK_INTERVAL),
-                ..Outcome::default()
-            };
-        }
+    if let Some((pod, reason)) = first_staying(context.view, host, &pods) {
+        let name = &pod.key().name;
+        let message = format!("{cause}, but pod {name} is not deleted. {reason}");
+        return Outcome {
+            actions: vec![
+                warning(situation.subject, "FailoverBlocked", &message),
+                warning(pod, "FailoverBlocked", &message),
+            ],
+            requeue_after: Some(RECHECK_INTERVAL),
+            ..Outcome::default()
+        };
     }
     let mut actions: Vec<Action> = Vec::new();
     for pod in pods {
@@ -184,37 +166,22 @@ fn is_lost(situation: &Situation<'_>, host: &str) -> bool {
     is_down && placement.availability(observed).is_available()
 }
 
-fn obstacle(view: &View, situation: &Situation<'_>, pod: &Object) -> Option<Obstacle> {
-    if let Some(obstacle) = obstacle_to_replacing(view, pod) {
-        return Some(obstacle);
+/// Returns a pod that keeps the volume on its node, so that no other pod's replacement could start.
+fn first_staying<'a>(
+    view: &View,
+    host: &str,
+    pods: &[&'a Arc<Object>],
+) -> Option<(&'a Object, Stay)> {
+    let active = pods.iter().copied().filter(|pod| !pod.is_terminating());
+    let active: Vec<&Object> = active.map(AsRef::as_ref).collect();
+    if active.is_empty() {
+        return None;
     }
-    let claim_owner = situation.subject.metadata().controller();
-    if claim_owner.is_some_and(|owner| Some(&owner.uid) == pod.metadata().uid.as_ref()) {
-        return Some(Obstacle::OwnsClaim);
-    }
-    let candidates = situation.placement.candidates(&situation.observed);
-    let nodes: Vec<&str> = candidates.iter().map(|copy| copy.node.as_str()).collect();
-    (!coracle_scheduler::fits_elsewhere(view, pod, &nodes)).then_some(Obstacle::NoRoom)
-}
-
-/// Returns why no controller would create a pod for another node if this one were deleted.
-pub fn obstacle_to_replacing(view: &View, pod: &Object) -> Option<Obstacle> {
-    let reference = pod.metadata().controller();
-    let owner = reference.and_then(|owner| view.by_uid(&owner.uid));
-    let Some(owner) = owner.and_then(|owner| value_of(view, owner)) else {
-        return Some(Obstacle::NoController);
-    };
-    let template = Workload(&owner).spec().template();
-    if !template.spec().node_name().is_empty() {
-        return Some(Obstacle::NamedNode);
-    }
-    // A Job counts the deleted pod as a failure.
-    let job = Job(&owner);
-    let limit = job.spec().backoff_limit();
-    if reference.is_some_and(|owner| owner.kind == "Job")
-        && limit.is_some_and(|limit| job.status().failed() >= limit)
-    {
-        return Some(Obstacle::LastAttempt);
-    }
-    None
+    let mut forecast = forecast_without(view, host);
+    let mut staying = staying_pods(view, &mut forecast, &active, Occasion::Loss);
+    let reasons = active
+        .into_iter()
+        .filter_map(|pod| Some((pod, staying.remove(pod.key())?)));
+    // The pods that only share the claim are not the cause.
+    reasons.min_by_key(|(_, reason)| matches!(reason, Stay::SharedClaim(_)))
 }

@@ -260,27 +260,34 @@ fn a_writer_that_wakes_a_little_later_than_the_leader_keeps_its_pod() {
 #[test]
 fn a_pod_that_would_not_come_back_elsewhere_stays_and_is_told_why() {
     let cases = [
-        ("pod/web-1 metadata.ownerReferences=[]", "has no controller"),
+        (
+            "pod/web-1 metadata.ownerReferences=[]",
+            "The pod has no controller.",
+        ),
         (
             "rs/web spec.template.spec.nodeName=a",
-            "has a template that names its node",
+            "The pod's template names its node.",
         ),
         (
             r#"pod/web-1 spec.nodeSelector={"disk":"fast"}"#,
-            "fits on no other node",
+            "It fits nowhere else",
         ),
         (
             "job/j spec.backoffLimit=0\npod/web-1 owner=job/j",
-            "belongs to a Job that has no retry left",
+            "The pod's Job has no retry left.",
+        ),
+        (
+            r#"pod/web-1 spec.volumes=[{"name":"d","persistentVolumeClaim":{"claimName":"data"}},{"name":"h","hostPath":{"path":"/srv"}}] spec.containers=[{"name":"c","volumeMounts":[{"name":"h"}]}]"#,
+            "It mounts /srv from that machine.",
         ),
     ];
-    for (change, obstacle) in cases {
+    for (change, reason) in cases {
         let mut h = with_replica("");
         h.change(change);
         lose_a(&mut h);
         h.advance(secs(60));
         assert!(has_pod(&h), "{change}");
-        check_event(&h, &format!("is not deleted, because it {obstacle}"));
+        check_event(&h, &format!("is not deleted. {reason}"));
     }
 }
 

@@ -14,7 +14,7 @@ use coracle_volume::placement::{CopyId, CopyState};
 use serde_json::{Value, json};
 
 use super::{Cluster, pod_key};
-use crate::{Forecast, fits_elsewhere};
+use crate::Forecast;
 
 fn member(features: &[&str]) -> Value {
     json!({"status": {
@@ -142,8 +142,10 @@ fn a_pod_fits_elsewhere_only_where_there_is_a_copy_and_room() {
     c.volume(&volume);
     let view = c.store.view();
     let pod = view.object(&pod_key("web")).unwrap();
-    assert!(fits_elsewhere(&view, pod, &["b", "c"]));
-    assert!(!fits_elsewhere(&view, pod, &["b", "d"]));
+    let claims = crate::lasting_claims(&view, pod);
+    let forecast = Forecast::new(&view).without("a");
+    forecast.without("d").replace(pod, &claims).unwrap();
+    forecast.without("c").replace(pod, &claims).unwrap_err();
 }
 
 #[test]
@@ -190,9 +192,9 @@ fn a_forecast_fails_once_all_current_copies_of_an_imported_image_are_lost() {
     let view = c.store.view();
     let pod = view.object(&pod_key("web")).unwrap();
     let mut forecast = Forecast::new(&view).without("a");
-    let misfit = forecast.without("b").replace(pod, &BTreeSet::new());
+    let reason = forecast.without("b").replace(pod, &BTreeSet::new());
     assert_eq!(
-        misfit.unwrap_err().to_string(),
+        reason.unwrap_err().to_string(),
         "No other node has its image example.com/web:1."
     );
     forecast.replace(pod, &BTreeSet::new()).unwrap();

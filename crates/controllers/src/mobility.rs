@@ -1,0 +1,334 @@
+//! Decides whether a pod may move to another node.
+//!
+//! The eviction from a lost node, the failover of a claim, the handover of a stopping node and
+//! rebalancing all move pods. Standby images prepare for that, and `coracle status` and
+//! `coracle down` predict it. They agree because each of them asks this module, and adds no
+//! condition about the pod. They only decide when to act.
+//!
+//! [`reason_to_stay`] looks at one pod. [`staying_pods`] also lets the replacements of several pods
+//! compete for the room on the other nodes.
+
+mod references;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_api::cluster::quota::{Quota, Usage, check_room};
+use coracle_api::cluster::settings::KUBERNETES_TOLERATION;
+use coracle_api::resources::{
+    DEPLOYMENTS, NODES, POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    RESOURCE_QUOTAS, STATEFUL_SETS,
+};
+use coracle_api::storage::data::{DataVolume, Place, PodData, Source};
+use coracle_api::typed::{
+    Job, PersistentVolume, PersistentVolumeClaim, Pod, PodDisruptionBudget, Workload, seconds,
+};
+use coracle_api::workload::pod::{DISRUPTION_TARGET, is_terminal};
+use coracle_api::workload::taint::{Taint, UNREACHABLE, UNSCHEDULABLE, tolerations_of};
+use coracle_api::{Object, ObjectKey, Quantity};
+use coracle_scheduler::Forecast;
+pub use coracle_scheduler::Stay;
+use coracle_store::View;
+use serde_json::Value;
+
+use crate::batch::job::is_last_attempt;
+use crate::node::NodeHealth;
+use crate::node_lifecycle::taint_eviction::EVICTED;
+use crate::object::{selecting, uncached_value_of};
+use crate::relocation::{allowed_surge, controller_of};
+
+/// Why a pod would leave its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Occasion {
+    /// The node does not respond. The pod may still be running, and cannot be stopped.
+    Loss,
+    /// The node's member stops in good order, and waits for its pods to move.
+    Stop,
+    /// Another node has returned. Nothing is wrong with the pod, so the move must cost nothing.
+    Rebalancing,
+}
+
+/// Returns what keeps a pod on its node, however much room the other nodes have.
+///
+/// A machine that is only asleep still has its pods. Moving one that gets no working replacement
+/// gains nothing, and costs a restart, the pod or its data.
+pub fn reason_to_stay(view: &View, pod: &Object, occasion: Occasion) -> Option<Stay> {
+    let subject = Subject::new(view, pod);
+    let reason = subject.data_left_behind();
+    let reason = reason.or_else(|| subject.lack_of_replacement());
+    reason.or_else(|| match occasion {
+        Occasion::Rebalancing => subject.cost_of_rebalancing(),
+        // The claim's failover fences the old pod, so nothing has to wait for it.
+        Occasion::Loss | Occasion::Stop if subject.is_fenced() => None,
+        Occasion::Loss => subject.must_stop_first().or_else(|| subject.toleration()),
+        Occasion::Stop => subject.lack_of_handover(),
+    })
+}
+
+/// Returns those of `pods` that would get no working replacement, and the pods of other nodes that
+/// a replacement would preempt. `forecast` must be without the node of `pods`, and keeps the
+/// replacements that it places.
+pub fn staying_pods(
+    view: &View,
+    forecast: &mut Forecast<'_>,
+    pods: &[&Object],
+    occasion: Occasion,
+) -> BTreeMap<ObjectKey, Stay> {
+    let mut staying = BTreeMap::new();
+    let mut leaving = Vec::new();
+    for pod in pods {
+        match reason_to_stay(view, pod, occasion) {
+            Some(reason) => _ = staying.insert(pod.key().clone(), reason),
+            None => leaving.push(pod.key().clone()),
+        }
+    }
+    staying.append(&mut forecast.replace_all(leaving));
+
+    // One node writes to a replicated claim, so it fails over with all of its pods or not at all.
+    let mut users: BTreeMap<ObjectKey, Vec<&ObjectKey>> = BTreeMap::new();
+    for pod in pods {
+        for volume in data_of(view, pod).lasting() {
+            if let (Place::Replicated, Source::Claim(claim)) = (volume.place, &volume.source) {
+                users.entry(claim.clone()).or_default().push(pod.key());
+            }
+        }
+    }
+    // A pod that stays for one claim also keeps its other claims.
+    while let Some(claim) = users
+        .iter()
+        .find(|(_, pods)| pods.iter().any(|pod| staying.contains_key(*pod)))
+        .map(|(claim, _)| claim.clone())
+    {
+        for pod in users.remove(&claim).unwrap_or_default() {
+            let reason = Stay::SharedClaim(Arc::clone(&claim.name));
+            staying.entry(pod.clone()).or_insert(reason);
+        }
+    }
+    staying
+}
+
+/// Returns the cluster without this node, and without the members that are down already.
+pub(crate) fn forecast_without<'a>(view: &'a View, node: &str) -> Forecast<'a> {
+    let mut forecast = Forecast::new(view).without(node);
+    for key in view.list(&NODES, None).map(|other| other.key()) {
+        let health = view.typed::<NodeHealth>(key);
+        if *key.name != *node && health.is_some_and(|health| health.is_down_member()) {
+            forecast = forecast.without(&key.name);
+        }
+    }
+    forecast
+}
+
+/// Whether a deleted pod is on a lost member, and may be replaced while it still runs there. Only
+/// its node could confirm that it has stopped, so nothing should wait for that.
+pub(crate) fn is_given_up(view: &View, pod: &Object) -> bool {
+    let is_lost = |node: Arc<NodeHealth>| node.is_down_member() && node.evicts;
+    if pod.key().resource != PODS
+        || !pod.is_terminating()
+        || !NodeHealth::under(view, pod).is_some_and(is_lost)
+    {
+        return false;
+    }
+    let subject = Subject::new(view, pod);
+    let conditions = Pod(&subject.value).status().conditions();
+    let is_evicted = conditions.of_type(DISRUPTION_TARGET).reason() == EVICTED;
+    subject.data_left_behind().is_none()
+        && subject.must_stop_first().is_none()
+        && (is_evicted || subject.toleration().is_none())
+}
+
+/// Whether a move would leave the pod's data behind, or give that data a second writer.
+pub fn is_bound_to_data(view: &View, pod: &Object) -> bool {
+    Subject::new(view, pod).data_left_behind().is_some()
+}
+
+/// Whether a pod has neither been deleted nor finished, so that its node's loss concerns it.
+pub fn is_active(pod: &Object) -> bool {
+    !pod.is_terminating() && !is_terminal(pod.attribute("status.phase"))
+}
+
+/// Returns where a stored pod keeps its data.
+pub(crate) fn data_of(view: &View, pod: &Object) -> PodData {
+    Subject::new(view, pod).data
+}
+
+/// Whether the quotas of its namespace would admit another pod like this one.
+pub(crate) fn has_quota_for_another(view: &View, pod: &Object) -> bool {
+    let usage = Usage::of(&PODS, &uncached_value_of(pod));
+    let mut quotas = view.list(&RESOURCE_QUOTAS, Some(&pod.key().namespace));
+    quotas.all(|stored| {
+        let quota = view.decode::<Quota>(stored);
+        if !quota.is_some_and(|quota| quota.covers(&usage)) {
+            return true;
+        }
+        let value = stored.value(None);
+        let status = &value["status"];
+        let amounts = usage.amounts.iter();
+        let charged: Vec<_> = amounts
+            .filter(|(name, amount)| !status["hard"][*name].is_null() && **amount > Quantity::ZERO)
+            .map(|(name, amount)| (name.clone(), *amount))
+            .collect();
+        check_room(&stored.key().name, status, &charged).is_ok()
+    })
+}
+
+/// A pod about which a decision is made.
+struct Subject<'a> {
+    view: &'a View,
+    pod: &'a Object,
+    value: Value,
+    data: PodData,
+}
+
+impl<'a> Subject<'a> {
+    fn new(view: &'a View, pod: &'a Object) -> Self {
+        let value = uncached_value_of(pod);
+        let data = PodData::of(Pod(&value), |key| {
+            Some(uncached_value_of(view.object(key)?))
+        });
+        Self {
+            view,
+            pod,
+            value,
+            data,
+        }
+    }
+
+    fn is_fenced(&self) -> bool {
+        let mut volumes = self.data.lasting();
+        volumes.any(|volume| volume.place == Place::Replicated)
+    }
+
+    fn data_left_behind(&self) -> Option<Stay> {
+        // A pod can be bound to a dead node that still looks ready. It has written nothing there.
+        let is_pending = self.pod.attribute("status.phase") == "Pending";
+        if is_pending && Pod(&self.value).status().start_time().is_none() {
+            return None;
+        }
+        self.data.lasting().find_map(|volume| {
+            let DataVolume { source, place, .. } = volume;
+            match (place, source) {
+                (Place::Nowhere | Place::Replicated, _) => None,
+                (_, Source::HostPath(path)) => Some(Stay::HostPath(path.clone())),
+                (_, Source::Claim(claim)) if self.is_on_another_node(claim) => None,
+                (Place::Machine, Source::Claim(claim)) => {
+                    Some(Stay::LocalClaim(Arc::clone(&claim.name)))
+                }
+                (Place::Shared, Source::Claim(claim)) => {
+                    Some(Stay::Unfenced(Arc::clone(&claim.name)))
+                }
+            }
+        })
+    }
+
+    /// Whether a local claim has been moved or restored to another node, where the pod should follow.
+    fn is_on_another_node(&self, claim: &ObjectKey) -> bool {
+        let claim = self.view.typed::<Value>(claim);
+        let key = claim.and_then(|claim| PersistentVolumeClaim(&claim).volume_key());
+        let volume = key.and_then(|key| self.view.typed::<Value>(&key));
+        volume.is_some_and(|volume| {
+            let node = PersistentVolume(&volume).local_node();
+            node.is_some_and(|node| node != self.pod.attribute("spec.nodeName"))
+        })
+    }
+
+    /// Returns why no pod would be created for another node, or why that one could not start.
+    fn lack_of_replacement(&self) -> Option<Stay> {
+        let Some(owner) = controller_of(self.view, self.pod) else {
+            return Some(Stay::NoController);
+        };
+        let owner = uncached_value_of(owner);
+        let template = Workload(&owner).spec().template().spec();
+        if !template.node_name().is_empty() {
+            return Some(Stay::NamedNode);
+        }
+        if self.is_owned_by("Job") && is_last_attempt(Job(&owner), Pod(&self.value)) {
+            return Some(Stay::LastAttempt);
+        }
+        // A custom controller may have no template. Its next pod is then assumed to be like this one.
+        let spec = template.present().unwrap_or(Pod(&self.value).spec());
+        references::first_missing(self.view, &self.pod.key().namespace, spec)
+    }
+
+    fn is_owned_by(&self, kind: &str) -> bool {
+        let owner = self.pod.metadata().controller();
+        owner.is_some_and(|owner| owner.kind == kind)
+    }
+
+    fn must_stop_first(&self) -> Option<Stay> {
+        let waits_for_exit = |job: &Object| {
+            Job(&uncached_value_of(job)).spec().pod_replacement_policy() == Some("Failed")
+        };
+        let waits = self.is_owned_by("StatefulSet")
+            || (self.is_owned_by("Job")
+                && controller_of(self.view, self.pod).is_some_and(waits_for_exit));
+        waits.then_some(Stay::MustStopFirst)
+    }
+
+    /// Returns a toleration that keeps the pod on a lost node for longer than the defaults do.
+    fn toleration(&self) -> Option<Stay> {
+        let taint = Taint {
+            key: UNREACHABLE.into(),
+            effect: "NoExecute".into(),
+            ..Taint::default()
+        };
+        let tolerations = tolerations_of(self.pod);
+        if !taint.is_tolerated(&tolerations) {
+            return None;
+        }
+        let Some(time) = taint.toleration_seconds(&tolerations).map(seconds) else {
+            return Some(Stay::NeverEvicted);
+        };
+        let default = KUBERNETES_TOLERATION.max(self.view.settings().pod_toleration());
+        (time > default).then_some(Stay::LongToleration(time))
+    }
+
+    fn lack_of_handover(&self) -> Option<Stay> {
+        if self.toleration() == Some(Stay::NeverEvicted) {
+            return Some(Stay::NeverEvicted);
+        }
+        // A Job would count a failure, and what a custom controller would do is unknown.
+        let kinds = [REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS];
+        let owner = controller_of(self.view, self.pod);
+        let is_replica = owner.is_some_and(|owner| kinds.contains(&owner.key().resource));
+        // The replacement of a pod that tolerates a cordon could be placed on the same node.
+        let cordon = Taint::no_schedule(UNSCHEDULABLE);
+        (!is_replica || cordon.is_tolerated(&tolerations_of(self.pod)))
+            .then_some(Stay::NotHandedOver)
+    }
+
+    fn cost_of_rebalancing(&self) -> Option<Stay> {
+        let view = self.view;
+        if self.data != PodData::default() {
+            return Some(Stay::HasFiles);
+        }
+        // Only a Deployment keeps a set's template as it is. The replacement in any other set could
+        // roll out a change that nobody has asked for yet.
+        let is_running_deployment = |owner: &Object| {
+            owner.key().resource == DEPLOYMENTS
+                && !Workload(&uncached_value_of(owner)).spec().paused()
+        };
+        let may_surge = |set: &Object| {
+            controller_of(view, set).is_some_and(is_running_deployment)
+                && allowed_surge(view, set) > 0
+        };
+        if !controller_of(view, self.pod).is_some_and(may_surge) {
+            return Some(Stay::NoSurge);
+        }
+        let forbids = |budget: &Arc<Object>| {
+            let value = budget.value(None);
+            let status = PodDisruptionBudget(&value).status();
+            status.disruptions_allowed() <= 0
+                || status.observed_generation() < budget.metadata().generation
+        };
+        let budgets = selecting(view, &POD_DISRUPTION_BUDGETS, self.pod);
+        if budgets
+            .iter()
+            .filter_map(|key| view.object(key))
+            .any(forbids)
+        {
+            return Some(Stay::Budget);
+        }
+        (!has_quota_for_another(view, self.pod)).then_some(Stay::Quota)
+    }
+}

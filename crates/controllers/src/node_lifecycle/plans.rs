@@ -1,0 +1,66 @@
+//! Remembers which pods of a lost member stay, because that is decided for all of them at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_api::resources::PODS;
+use coracle_api::{Object, ObjectKey, Revision};
+use coracle_base::Instant;
+
+use crate::Context;
+use crate::mobility::{Occasion, Stay, forecast_without, is_active, reason_to_stay, staying_pods};
+
+/// How long a plan is used while the cluster changes. Making one reads all pods.
+const PLAN_LIFETIME: Duration = Duration::from_secs(2);
+
+/// The outcome of replacing all pods of one node, which compete for the room on the others.
+#[derive(Debug)]
+struct Plan {
+    made_at: Instant,
+    revision: Revision,
+    pods: BTreeSet<ObjectKey>,
+    staying: BTreeMap<ObjectKey, Stay>,
+}
+
+impl Plan {
+    fn new(context: Context<'_>, node: &str) -> Self {
+        let view = context.view;
+        let pods = view.indexed(&PODS, "spec.nodeName", node);
+        let pods: Vec<&Object> = pods
+            .map(AsRef::as_ref)
+            .filter(|pod| is_active(pod))
+            .collect();
+        let mut forecast = forecast_without(view, node);
+        Self {
+            made_at: context.now.mono,
+            revision: view.revision(),
+            pods: pods.iter().map(|pod| pod.key().clone()).collect(),
+            staying: staying_pods(view, &mut forecast, &pods, Occasion::Loss),
+        }
+    }
+
+    fn is_current(&self, context: Context<'_>) -> bool {
+        self.revision == context.view.revision() || context.now.mono < self.made_at + PLAN_LIFETIME
+    }
+}
+
+/// The recent plans, by node.
+#[derive(Debug, Default)]
+pub(super) struct Plans(BTreeMap<String, Plan>);
+
+impl Plans {
+    /// Returns what keeps a pod on its node, which must be a member's and not ready.
+    pub(super) fn reason_to_stay(&mut self, context: Context<'_>, pod: &Object) -> Option<Stay> {
+        // A plan can be a moment old, and a pod's own reason needs none.
+        if let Some(reason) = reason_to_stay(context.view, pod, Occasion::Loss) {
+            return Some(reason);
+        }
+        let node = pod.attribute("spec.nodeName");
+        self.0.retain(|name, plan| {
+            plan.is_current(context) && (name != node || plan.pods.contains(pod.key()))
+        });
+        let entry = self.0.entry(node.to_owned());
+        let plan = entry.or_insert_with(|| Plan::new(context, node));
+        plan.staying.get(pod.key()).cloned()
+    }
+}
