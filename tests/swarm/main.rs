@@ -21,6 +21,7 @@ mod mutations;
 mod nodes;
 mod placement;
 mod policies;
+mod predictions;
 mod rollouts;
 mod runs;
 mod scale;

@@ -11,7 +11,7 @@ use crate::{ready_pods, secs};
 /// The default number of seeds, which is enough to hit the common interleavings in a few seconds.
 const SEEDS: u64 = 8;
 
-fn seeds() -> Vec<u64> {
+pub(crate) fn seeds() -> Vec<u64> {
     let number = |name: &str| {
         std::env::var(name)
             .ok()

@@ -9,6 +9,7 @@ use coracle_api::Uid;
 use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeError, RuntimeEvent, VolumeSource};
 
 use super::{IoError, enforce};
+use crate::data_directory::DataDirectory;
 use crate::invariants::volume_writers;
 use crate::world::World;
 use crate::world::task::Process;
@@ -56,6 +57,10 @@ impl World {
             return None;
         };
         let path = PathBuf::from(path);
+        // Only data directories are simulated. Any other path exists on every machine.
+        if !path.starts_with(DataDirectory::root("")) {
+            return None;
+        }
         let directory = self.storage.directories.get(node)?;
         if directory.volumes.contains_key(&path) {
             self.storage.writers.mounts.insert(pod.clone(), path);
