@@ -350,7 +350,7 @@ class Cluster:
     def stop(self):
         def down(machine):
             started = time.monotonic()
-            machine.coracle("down")
+            machine.coracle("down --yes")
             print(f"coracle down: {time.monotonic() - started:.1f} s")
             machine.connect(False)
 

@@ -73,7 +73,7 @@ finish() {
   local code=$?
   set +e
   [ "$code" -eq 0 ] || { tail -n 15 /var/log/*.log; coracle status; }
-  coracle down >/dev/null 2>&1
+  coracle down --yes >/dev/null 2>&1
   # The Engines must remove their cgroups, which belong to no namespace.
   jobs -p | xargs -r kill 2>/dev/null
   for _ in {1..30}; do [ -z "$(jobs -r)" ] || sleep 1; done

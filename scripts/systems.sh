@@ -203,7 +203,7 @@ mixed() {
   member up
   shows '^configmap/' kubectl get configmap without-laptop -o name
   # This write needs the vote of the member under Wine.
-  linux kitchen down
+  linux kitchen down --yes
   shows 'created|already exists' kubectl --kubeconfig desk.kubeconfig create configmap without-kitchen
 }
 

@@ -64,7 +64,7 @@ up() {
 # A process writes its profile as it exits, which is after `down` has returned.
 down() {
   local pid
-  coracle down "$@"
+  coracle down --yes "$@"
   for pid in "${members[@]}"; do wait "$pid"; done
   members=()
 }

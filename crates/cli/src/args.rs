@@ -683,7 +683,7 @@ pub(crate) struct Down {
     /// Also delete the cluster's data, including the files of its claims
     #[arg(long)]
     pub(crate) delete_data: bool,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation, even if workloads would end with this machine
     #[arg(short = 'y', long)]
     pub(crate) yes: bool,
     /// The kubeconfig context of the cluster to stop, if several run on this machine
@@ -781,7 +781,13 @@ pub(crate) enum MembersCommand {
     /// Serve this machine's node ports and Ingress in the unknown network that it is in
     TrustNetwork(ClusterSelector),
     /// Stop a member
-    Stop(OneMember),
+    Stop {
+        #[command(flatten)]
+        one: OneMember,
+        /// Do not ask for confirmation, even if workloads would end with the member
+        #[arg(short = 'y', long, help_heading = None::<&str>)]
+        yes: bool,
+    },
     /// Restart a stopped member of `coracle up --members`
     Start(OneMember),
     /// Transfer leadership to a member

@@ -327,6 +327,11 @@ routes! {
         consistency: Consistency::Local,
         is_served_by_workers: true,
     }
+    /// Predicts which workloads would be left without a working pod if a member stopped.
+    GetStopRisks: GET "/shutdown/risks" (StopRiskParameters, NoBody) -> Json<StopRisks> {
+        consistency: Consistency::Local,
+        is_served_by_workers: true,
+    }
     /// Lets pods save and other members take over, and reports what was not saved.
     ///
     /// The process then stops on a request to shut down, or after five seconds.

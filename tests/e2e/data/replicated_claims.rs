@@ -84,14 +84,14 @@ fn a_pod_saves_however_all_machines_are_stopped() {
     };
 
     for machine in &all {
-        machine.coracle(&["down"]).ok();
+        machine.coracle(&["down", "--yes"]).ok();
     }
     restart(&mut all);
     until_saved(&all, 1);
 
     // The pod's own machine keeps running.
     for name in ["a", "b"] {
-        all[2].coracle(&["members", "stop", name]).ok();
+        all[2].coracle(&["members", "stop", name, "--yes"]).ok();
     }
     restart(&mut all[..2]);
     until_saved(&all, 2);

@@ -156,7 +156,7 @@ impl Machines {
         };
         thread::scope(|scope| {
             scope.spawn(|| hosts.inside(VISITOR, calls));
-            self.run(host, "coracle down").ok();
+            self.run(host, "coracle down --yes").ok();
             drop(stopping);
         });
     }
@@ -273,7 +273,7 @@ fn the_address_reaches_a_local_service_on_another_machine() {
 fn the_owner_is_told_that_the_address_ends_with_the_majority() {
     let machines = Machines::with_address();
     let warns_of_stop = |host| {
-        let down = machines.run(host, "coracle down 2>&1").ok();
+        let down = machines.run(host, "coracle down --yes 2>&1").ok();
         down.contains("the cluster has no majority")
     };
     assert!(!warns_of_stop(0));

@@ -156,7 +156,7 @@ impl Machines {
 impl Drop for Machines {
     fn drop(&mut self) {
         self.run(0, STOP_DEV);
-        (0..VISITOR).for_each(|host| drop(self.run(host, "coracle down")));
+        (0..VISITOR).for_each(|host| drop(self.run(host, "coracle down --yes")));
     }
 }
 

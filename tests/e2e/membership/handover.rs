@@ -8,6 +8,7 @@ use crate::tests;
 tests! {
     one_replica_answers_every_request_while_two_machines_stop_in_turn: [Members(3)],
     down_fails_if_a_move_does_not_finish: [Members(2)],
+    a_stop_that_would_end_a_workload_names_it_and_needs_a_confirmation: [Members(2)],
 }
 
 const WEB: &str = "
@@ -63,7 +64,13 @@ fn one_replica_answers_every_request_while_two_machines_stop_in_turn() {
     let load = Load::begin(clients);
 
     cordon(&c, "node/b", false);
-    let down = a.coracle(&["down"]);
+    let refusal = a.coracle(&["down"]).fails();
+    assert!(
+        refusal.contains("pod/bare: The pod has no controller."),
+        "{refusal}"
+    );
+    assert!(!refusal.contains("deployment/web"), "{refusal}");
+    let down = a.coracle(&["down", "--yes"]);
     let nodes = c.fields("pods?labelSelector=app", "/spec/nodeName");
     assert_eq!(nodes, ["b"], "{down:?}");
     for line in [
@@ -110,4 +117,38 @@ fn down_fails_if_a_move_does_not_finish() {
         let error = down.join().unwrap().fails();
         assert!(error.contains("while still moving default/web"), "{error}");
     });
+}
+
+fn a_stop_that_would_end_a_workload_names_it_and_needs_a_confirmation() {
+    let a = Cluster::with(&Options {
+        arguments: &["--name", "a"],
+        ..Options::default()
+    });
+    let mut shed = a.joined(&machines::token(&a), &["--name", "shed", "--worker"]);
+    a.until_ready("node");
+    cordon(&a, "node/a", true);
+    a.apply(&WEB.replace(", nodePort: 30983", ""));
+    a.until_ready("deployment/web");
+    let on_worker = shed.coracle(&["down", "--data-dir", "data"]).fails();
+    let on_member = a.coracle(&["members", "stop", "shed"]).fails();
+    // A worker sees only the direct owners of its pods.
+    assert!(on_worker.contains("replicaset/web-"), "{on_worker}");
+    assert!(on_member.contains("deployment/web"), "{on_member}");
+    for refusal in [on_worker, on_member] {
+        assert!(refusal.contains("It fits nowhere else"), "{refusal}");
+        assert!(refusal.contains("pass --yes"), "{refusal}");
+    }
+
+    cordon(&a, "node/a", false);
+    eventually("the worker sees the room, and stops unasked", || {
+        let down = shed.coracle(&["down", "--data-dir", "data"]);
+        let has_asked = down.stderr.contains("pass --yes");
+        if has_asked {
+            Err(down.stderr)
+        } else {
+            Ok(down.ok())
+        }
+    });
+    assert!(shed.wait_for_exit().success());
+    assert_eq!(a.fields("pods", "/spec/nodeName"), ["a"]);
 }

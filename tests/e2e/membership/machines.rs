@@ -201,7 +201,9 @@ fn a_suspended_leader_is_replaced_and_follows_when_it_resumes() {
     });
     let id = (stopped + 1).to_string();
     let asked = one;
-    members[asked].coracle(&["members", "stop", &id]).ok();
+    members[asked]
+        .coracle(&["members", "stop", &id, "--yes"])
+        .ok();
     assert!(
         members[stopped].wait_for_exit().success(),
         "a member on another machine shuts down gracefully"

@@ -444,7 +444,7 @@ fn a_worker_refuses_what_needs_a_full_member() {
             "{command}: {refusal}"
         );
     }
-    shed.coracle(&["down", "--data-dir", "data"]).ok();
+    shed.coracle(&["down", "--yes", "--data-dir", "data"]).ok();
     assert!(shed.wait_for_exit().success());
     until_role("down");
     shed.coracle(&["keys", "rotate", "--data-dir", "data"]).ok();

@@ -111,7 +111,7 @@ impl Session<'_> {
 
     fn down_line(&self, machine: usize) -> String {
         format!(
-            "coracle down --data-dir {}",
+            "coracle down --yes --data-dir {}",
             self.machines[machine].data_dir
         )
     }

@@ -151,7 +151,7 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
                 Some(
                     Remove { one, .. }
                     | Promote(one)
-                    | Stop(one)
+                    | Stop { one, .. }
                     | Start(one)
                     | TransferLeader(one),
                 ),

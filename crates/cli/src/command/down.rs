@@ -12,8 +12,8 @@ use bytes::Bytes;
 use coracle_api::typed::Node;
 use coracle_api::well_known::PODS_MOVED;
 use coracle_disk::DirectoryRecord;
-use coracle_routes::table::{PrepareClusterShutdown, PrepareShutdown, Shutdown};
-use coracle_routes::types::StopReport;
+use coracle_routes::table::{GetStopRisks, PrepareClusterShutdown, PrepareShutdown, Shutdown};
+use coracle_routes::types::{StopReport, StopRiskParameters};
 use http::{Response, StatusCode};
 
 use super::claims;
@@ -29,6 +29,8 @@ pub(super) use resolve::command;
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long it may take to prepare its stop. Its own time limits add up to less.
 const PREPARE_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long it may take to say which workloads its stop would end.
+const RISKS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after the progress could not be read.
 const PROGRESS_RETRY: Duration = Duration::from_millis(100);
 
@@ -84,6 +86,9 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     }
     let mut problems = Vec::new();
     if let Some(entry) = &running {
+        if !down.all && !down.yes {
+            confirm_ending(&Connection::to(entry)?, None).await?;
+        }
         if data_dir.is_none() {
             let claims = claims::all(&Connection::to(entry)?).await;
             claims::warn(
@@ -133,6 +138,38 @@ fn confirm_missing(down: &Down, directory: &Path) -> Result<()> {
     ));
     if !down.yes && !confirm(&format!("Allow a new, empty cluster in {directory}?")) {
         bail!("nothing was done; pass --yes to allow a new, empty cluster in {directory}");
+    }
+    Ok(())
+}
+
+/// Names the workloads that would end with a member, and fails unless the user accepts that.
+/// `member` is `None` for the one that responds.
+pub(super) async fn confirm_ending(connection: &Connection, member: Option<u64>) -> Result<()> {
+    let parameters = StopRiskParameters { id: member };
+    let asking = connection.call(GetStopRisks, &parameters, &());
+    let answer = tokio::time::timeout(RISKS_TIMEOUT, asking).await;
+    match answer
+        .context("the member does not respond")
+        .and_then(|it| it)
+    {
+        Ok(risks) if risks.workloads.is_empty() => return Ok(()),
+        Ok(risks) => {
+            note("No other machine would take over these workloads:");
+            for risk in &risks.workloads {
+                let namespace = connection.namespace_flag(&risk.namespace);
+                let line = format!("  {}{namespace}: {}", risk.subjects.join(", "), risk.cause);
+                // A worker must not control the terminal.
+                note(&line.replace(char::is_control, ""));
+            }
+        }
+        // The member has stopped in the meantime, so nothing more can end.
+        Err(_) if !connection.is_alive().await => return Ok(()),
+        Err(error) => note(&format!(
+            "It is unknown which workloads would end: {error:#}"
+        )),
+    }
+    if !confirm("Stop the member anyway?") {
+        bail!("nothing was done; pass --yes to stop the member although workloads may end with it");
     }
     Ok(())
 }

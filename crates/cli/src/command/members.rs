@@ -41,10 +41,13 @@ pub(crate) async fn run(members: Members) -> Result<()> {
         Some(MembersCommand::TrustNetwork(selector)) => {
             super::address::trust_network(&selector).await
         }
-        Some(MembersCommand::Stop(one)) => {
+        Some(MembersCommand::Stop { one, yes }) => {
             let id = id_of(&one).await?;
             let selector = one.selector;
             let connection = connection::connect(&selector).await?;
+            if !yes {
+                super::down::confirm_ending(&connection, Some(id)).await?;
+            }
             warn_of_stop(&connection, id).await?;
             let stopping = async { connection.call(StopMember, &named(id), &()).await };
             let report = super::down::with_progress(&connection, stopping).await?;

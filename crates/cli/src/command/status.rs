@@ -336,7 +336,7 @@ fn print_quorum_advice(members: &Members, machine: Option<&Machine>) {
     print_line(&format!(
         "If they are permanently lost, start a new cluster from {own} as a last resort. It may lack the latest writes. Run there:"
     ));
-    print_line(&format!("    coracle down --data-dir {directory}"));
+    print_line(&format!("    coracle down --yes --data-dir {directory}"));
     print_line(&format!(
         "    coracle recover --force-new-cluster --data-dir {directory}"
     ));

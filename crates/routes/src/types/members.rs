@@ -2,6 +2,7 @@
 
 use coracle_engine::Wants;
 use coracle_raft::{Membership, Role, Status};
+use coracle_why::WorkloadRisk;
 use serde::{Deserialize, Serialize};
 
 use crate::parameters::number;
@@ -127,6 +128,24 @@ pub struct StopReport {
     pub problems: Vec<String>,
     /// Messages about pods that had nowhere to go, and about the end of the majority.
     pub warnings: Vec<String>,
+}
+
+/// Names the member that would stop.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StopRiskParameters {
+    /// The member's id. The default is the member that responds.
+    #[serde(deserialize_with = "number")]
+    pub id: Option<u64>,
+}
+
+/// What a member's stop would end.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StopRisks {
+    /// The workloads that no other machine would take over. It is empty if the whole cluster runs
+    /// on one machine, because whoever stops that expects everything to end.
+    pub workloads: Vec<WorkloadRisk>,
 }
 
 /// The consequences of removing a member.

@@ -1,4 +1,5 @@
-//! `/coracle/v1/why`, `/status` and `/verdicts`, which are open to every authenticated user.
+//! `/coracle/v1/why`, `/status` and `/verdicts`, which are open to every authenticated user, and
+//! `/shutdown/risks`.
 //!
 //! The responses contain only facts that the caller could read with other requests, because the
 //! authorizer is consulted for each object, list and log.
@@ -9,13 +10,14 @@ use std::time::Duration;
 use axum::body::Body;
 use coracle_api::name::path_segment_name;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, kind_of};
-use coracle_api::{Method, ObjectKey, Registry, Request, Status};
+use coracle_api::{Method, ObjectKey, Reason, Registry, Request, Status};
 use coracle_apiserver::rbac::check_request;
 use coracle_base::Collect as _;
 use coracle_engine::Published as _;
+use coracle_raft::MemberId;
 use coracle_routes::Operation as _;
 use coracle_routes::table::{ListMembers, ListVolumes};
-use coracle_routes::types::{ExplainParameters, StatusParameters};
+use coracle_routes::types::{ExplainParameters, StatusParameters, StopRiskParameters, StopRisks};
 use coracle_store::View;
 use coracle_why::{AuthorizedView, Explanation, KINDS, Lags, Log, Members, Overview, Verdicts};
 use tokio::time::timeout;
@@ -64,6 +66,38 @@ pub(super) async fn verdicts(
     let members = caller.members().await;
     caller.with_view(members.as_ref(), &[], |authorized| {
         coracle_why::verdicts(authorized, &scope.namespace)
+    })
+}
+
+pub(super) async fn stop_risks(
+    server: &Arc<HttpServer>,
+    request: &Request,
+    member: StopRiskParameters,
+) -> Result<StopRisks, Status> {
+    let records = server.api.member_records();
+    let is_worker = server.replica.is_worker;
+    let is_only_machine = !server.supervisor.is_single || (records.len() <= 1 && !is_worker);
+    let id = member.id.map_or(server.origin.id, MemberId);
+    // A member that is not listed has no pods that others could take over.
+    let stopping = records.iter().find(|record| record.id == id);
+    let Some(stopping) = stopping.filter(|_| !is_only_machine) else {
+        return Ok(StopRisks::default());
+    };
+    let caller = Caller::new(server, request).await;
+    // A worker does not know which members respond.
+    let members = if is_worker {
+        None
+    } else {
+        caller.members().await
+    };
+    let workloads = caller.with_view(members.as_ref(), &[], |authorized| {
+        coracle_why::risks_of_stop(authorized, &stopping.name)
+    });
+    let message =
+        "the prediction needs permission to list all namespaces, nodes, pods, claims and volumes";
+    let forbidden = || Status::failure(403, Some(Reason::Forbidden), message);
+    Ok(StopRisks {
+        workloads: workloads.ok_or_else(forbidden)?,
     })
 }
 

@@ -502,6 +502,11 @@ impl<'a> Incoming<'a> {
                 admin::stop(server, user).begin();
                 reply(Shutdown, &Empty {})
             }
+            RouteId::GetStopRisks => {
+                let risks =
+                    explain::stop_risks(server, &self.request, self.parameters(GetStopRisks));
+                reply(GetStopRisks, &Box::pin(risks).await?)
+            }
             RouteId::PrepareShutdown => {
                 reply(PrepareShutdown, &admin::stop(server, user).prepare().await?)
             }
