@@ -510,7 +510,8 @@ impl PodWorker {
         }
         let dir = self.dir()?;
         let spec = spec.clone();
-        let node_files = self.node_files.clone();
+        let mut node_files = self.node_files.clone();
+        node_files.refuses_host_links = is_denied(&spec, Capability::HostLinks);
         let images = Arc::clone(&self.shared.images);
         let preparing = self.blocking(move || {
             let files = image.as_ref().and_then(|image| images.files(image));

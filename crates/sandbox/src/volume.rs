@@ -54,6 +54,8 @@ pub struct PodDir(pub PathBuf);
 pub struct NodeFiles {
     /// The pod's `hostPath` volumes by name, each with its path and the paths to hide.
     host_paths: BTreeMap<String, (PathBuf, Vec<PathBuf>)>,
+    /// Whether a `hostPath` fails to mount if its path leads through a symbolic link.
+    pub refuses_host_links: bool,
     /// The names of the pod's `emptyDir` volumes with `medium: Memory`.
     in_memory: BTreeSet<String>,
     /// The pod's replicated volumes by name, from [`PodDir::mount_replicated`].
@@ -475,7 +477,8 @@ impl PodDir {
         let (root, is_projected, is_exposed) = if let Some(skeleton) = &skeleton {
             (skeleton.root(), false, false)
         } else if let Some((path, protected)) = node.host_paths.get(&mount.volume) {
-            (path.clone(), false, !protected.is_empty() || !path.is_dir())
+            let is_exposed = !protected.is_empty() || !path.is_dir() || node.refuses_host_links;
+            (path.clone(), false, is_exposed)
         } else {
             let found = [
                 (self.given().join(name), true, false),
@@ -504,7 +507,9 @@ impl PodDir {
         }
         // Guests may have put links in the path, and may be doing so right now. The mount therefore
         // keeps the handle that was opened and checked.
-        let mut found = if is_exposed {
+        let mut found = if is_exposed && node.refuses_host_links {
+            mounts.resolve_without_links(&root)
+        } else if is_exposed {
             mounts.resolve_host_path(&root, Access::Follow)
         } else {
             Directory::from(root.clone()).open().map(|dir| Location {

@@ -191,7 +191,7 @@ async fn a_read_only_part_of_a_writable_directory_is_refused() {
 #[cfg(unix)]
 #[needs_wasm_targets]
 #[tokio::test]
-async fn no_link_leads_a_nested_directory_out_of_a_writable_one() {
+async fn no_link_leads_a_plugin_out_of_its_directory() {
     let top = tempfile::tempdir().unwrap();
     let outer = top.path().join("outer");
     let inner = outer.join("inner");
@@ -199,19 +199,23 @@ async fn no_link_leads_a_nested_directory_out_of_a_writable_one() {
     std::fs::write(inner.join("first"), "four").unwrap();
     let thresholds = "nodefs.available<1".parse().unwrap();
     let cluster = host().eviction_hard(thresholds).start().await.unwrap();
-    let deploy = |name| {
-        tenant(&cluster, name)
-            .directory(&outer, "/outer", FileAccess::ReadWrite)
-            .directory(&inner, "/inner", FileAccess::ReadOnly)
-            .deploy()
-    };
-    let plugin = deploy("before").await.unwrap();
-    assert_eq!(attempt(&plugin, "read", "/inner/first").await, "4");
+    let with_inner = |name, access| tenant(&cluster, name).directory(&inner, "/inner", access);
+    let with_both =
+        |name, access| with_inner(name, access).directory(&outer, "/outer", FileAccess::ReadWrite);
+    let plugin = with_both("before", FileAccess::ReadOnly).deploy().await;
+    assert_eq!(attempt(&plugin.unwrap(), "read", "/inner/first").await, "4");
 
     std::fs::remove_dir_all(&inner).unwrap();
     std::os::unix::fs::symlink("..", &inner).unwrap();
-    let words = "a link leads out of the writable directory";
-    assert_refused(deploy("after").await, PluginErrorKind::StartFailed, words);
+    let results = tokio::join!(
+        with_both("reader", FileAccess::ReadOnly).deploy(),
+        with_both("writer", FileAccess::ReadWrite).deploy(),
+        with_inner("neighbor", FileAccess::ReadWrite).deploy(),
+    );
+    for result in <[_; 3]>::from(results) {
+        let words = "outer/inner is a symbolic link";
+        assert_refused(result, PluginErrorKind::StartFailed, words);
+    }
     cluster.shutdown().await.unwrap();
 }
 

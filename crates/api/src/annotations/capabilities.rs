@@ -18,6 +18,9 @@ pub enum Capability {
     EntryPoints,
     /// A file system, even an empty one.
     Files,
+    /// Mounting a `hostPath` whose path leads through a symbolic link. Whoever may write to the
+    /// directory that holds such a link decides what the guest gets.
+    HostLinks,
     /// The key-value store.
     KeyValue,
     /// Accepting connections and datagrams on sockets. Replies to the guest's own datagrams still
@@ -40,10 +43,11 @@ pub struct UnknownCapability(String);
 
 impl Capability {
     /// All capabilities.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Databases,
         Self::EntryPoints,
         Self::Files,
+        Self::HostLinks,
         Self::KeyValue,
         Self::Listening,
         Self::MissingImports,
@@ -56,6 +60,7 @@ impl Capability {
             Self::Databases => "databases",
             Self::EntryPoints => "entry-points",
             Self::Files => "files",
+            Self::HostLinks => "host-links",
             Self::KeyValue => "key-value",
             Self::Listening => "listening",
             Self::MissingImports => "missing-imports",
@@ -100,7 +105,10 @@ mod tests {
     fn only_the_listed_capabilities_are_denied() {
         let list = Some("files, listening");
         let denied = Capability::ALL.map(|capability| capability.is_denied_by(list));
-        assert_eq!(denied, [false, false, true, false, true, false, false]);
+        assert_eq!(
+            denied,
+            [false, false, true, false, false, true, false, false]
+        );
         assert!(!Capability::Files.is_denied_by(None::<&str>));
     }
 
@@ -111,8 +119,8 @@ mod tests {
         let error = check(DENIED_CAPABILITIES, "listening,file").unwrap_err();
         assert_eq!(
             error.to_string(),
-            "entry \"file\" must be one of databases, entry-points, files, key-value, \
-             listening, missing-imports, service-variables"
+            "entry \"file\" must be one of databases, entry-points, files, host-links, \
+             key-value, listening, missing-imports, service-variables"
         );
     }
 

@@ -222,7 +222,8 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// replica uses the directory of its own machine, so all members should have it.
     ///
     /// The plugin cannot create or move symbolic links there, because the host would follow them.
-    /// It does not start if one of its directories leads through a link out of a writable one.
+    /// For the same reason, it does not start if `on_host` leads through a link, which another
+    /// program may have put there. Resolve a link that you trust with [`std::fs::canonicalize`].
     pub fn directory(
         mut self,
         on_host: impl Into<PathBuf>,

@@ -281,6 +281,7 @@ impl Settings {
     fn annotations(&self) -> Value {
         let is_denied = |capability: &Capability| match capability {
             Capability::Files => !self.has_files(),
+            Capability::HostLinks => !self.directories.is_empty(),
             Capability::KeyValue => !self.has_key_value,
             Capability::Databases
             | Capability::EntryPoints

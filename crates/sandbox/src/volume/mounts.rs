@@ -351,8 +351,51 @@ impl Mounts {
     /// Resolves an absolute path on the node. Only the part that already exists may contain links
     /// to absolute paths. Once the path has entered a writable mount, no link may lead out of that.
     pub(super) fn resolve_host_path(&self, path: &Path, access: Access) -> io::Result<Location> {
-        // A network share could expose a protected directory without its parents, and its server
-        // would receive this user's credentials.
+        self.check_is_local(path)?;
+        let existing = path
+            .ancestors()
+            .find_map(|above| Some((above, above.canonicalize().ok()?)));
+        let (above, mut resolved) = existing.ok_or_else(|| errno(ENOENT))?;
+        resolved.extend(path.strip_prefix(above).into_iter().flatten());
+        // Each of them must contain the result. The outermost alone would prove nothing, because it
+        // may be the target of the very link that leads out of another.
+        let entered = self.writable_above(path);
+        if let Some(left) = entered.iter().find(|it| !resolved.starts_with(it)) {
+            return Err(leads_out_of(left));
+        }
+        let Some(outermost) = entered.iter().min() else {
+            return self.resolve_canonical(&resolved, access);
+        };
+        let rest = resolved.strip_prefix(outermost).map_err(io::Error::other)?;
+        let start = self.resolve_canonical(outermost, Access::Follow)?;
+        let rest = Path::new(".").join(rest);
+        self.resolve(start.open_dir()?, false, None, &rest, access)
+    }
+
+    /// Resolves an absolute path on the node, and fails if it leads through a symbolic link.
+    ///
+    /// A link in the root directory is the exception. It belongs to the operating system, as `/tmp`
+    /// and `/var` do on macOS.
+    pub(super) fn resolve_without_links(&self, path: &Path) -> io::Result<Location> {
+        self.check_is_local(path)?;
+        let first = path.ancestors().filter(|it| it.parent().is_some()).last();
+        let first = first.unwrap_or(path);
+        let mut walked = first.to_owned();
+        let mut found = self.resolve_canonical(&first.canonicalize()?, Access::Follow)?;
+        for name in path.strip_prefix(first).map_err(io::Error::other)? {
+            walked.push(name);
+            let parent = found.open_dir()?;
+            found = self.resolve(parent, false, None, Path::new(name), Access::NoFollow)?;
+            if found.metadata()?.is_symlink() {
+                return Err(is_link(&walked));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Refuses a network share. It could expose a protected directory without its parents, and its
+    /// server would receive this user's credentials.
+    fn check_is_local(&self, path: &Path) -> io::Result<()> {
         if let Some(Component::Prefix(prefix)) = path.components().next()
             && !self.protected.is_empty()
             && !matches!(prefix.kind(), Prefix::Disk(_) | Prefix::VerbatimDisk(_))
@@ -361,30 +404,15 @@ impl Mounts {
                 "network shares and devices are not supported as a hostPath",
             ));
         }
-        let existing = path
-            .ancestors()
-            .find_map(|above| Some((above, above.canonicalize().ok()?)));
-        let (above, mut resolved) = existing.ok_or_else(|| errno(ENOENT))?;
-        resolved.extend(path.strip_prefix(above).into_iter().flatten());
-        if let Some(outer) = self.writable_above(path) {
-            let rest = resolved
-                .strip_prefix(outer)
-                .map_err(|_| leads_out_of(outer))?;
-            let start = self.resolve_canonical(outer, Access::Follow)?.open_dir()?;
-            return self.resolve(start, false, None, &Path::new(".").join(rest), access);
-        }
-        self.resolve_canonical(&resolved, access)
+        Ok(())
     }
 
-    /// Returns the outermost writable mount that a path passes through.
-    fn writable_above(&self, path: &Path) -> Option<&PathBuf> {
+    /// Returns the writable mounts that a path passes through.
+    fn writable_above(&self, path: &Path) -> Vec<&PathBuf> {
         let parents = path.ancestors().skip(1);
-        parents
-            .filter_map(|parent| {
-                let parent = parent.canonicalize().ok()?;
-                self.writable.iter().find(|outer| parent.starts_with(outer))
-            })
-            .last()
+        let parents: Vec<PathBuf> = parents.filter_map(|it| it.canonicalize().ok()).collect();
+        let is_entered = |mount: &&PathBuf| parents.iter().any(|it| it.starts_with(mount));
+        self.writable.iter().filter(is_entered).collect()
     }
 
     fn resolve_canonical(&self, resolved: &Path, access: Access) -> io::Result<Location> {
@@ -480,6 +508,14 @@ fn leads_out_of(mount: &Path) -> io::Error {
     let reason = format!(
         "a link leads out of the writable directory {}; mount the link's target instead",
         mount.display()
+    );
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
+}
+
+fn is_link(path: &Path) -> io::Error {
+    let reason = format!(
+        "{} is a symbolic link; if you trust it, mount its target instead",
+        path.display()
     );
     io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }

@@ -347,6 +347,44 @@ fn a_file_from_the_cluster_is_mounted_in_any_directory_and_keeps_its_contents() 
     assert_eq!(read(&prepared, "/config/a").unwrap(), "2");
 }
 
+#[cfg(unix)]
+#[test]
+fn no_link_leads_a_writable_host_path_out_of_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let top = dir.path().join("top");
+    fs::create_dir_all(top.join("outer/sibling")).unwrap();
+    let pod = PodDir(dir.path().join("pod"));
+    let mut node = NodeFiles::default();
+    let mut mounts = Vec::new();
+    for (volume, path) in [("outer", "outer"), ("inner", "outer/inner")] {
+        let source = VolumeSource::HostPath {
+            path: top.join(path).to_str().unwrap().to_owned(),
+            expects: String::new(),
+            protected: vec![pod.0.clone()],
+            fs_group: None,
+            size_limit: None,
+        };
+        node.note(volume, &source);
+        mounts.push(Mount {
+            volume: volume.to_owned(),
+            read_only: false,
+            ..mount(&format!("/{volume}"), None)
+        });
+    }
+    let prepare_with_link_to = |target| {
+        let link = top.join("outer/inner");
+        std::os::unix::fs::symlink(target, &link).unwrap();
+        let prepared = pod.prepare(&spec(mounts.clone()), &node);
+        fs::remove_file(link).unwrap();
+        prepared
+    };
+    prepare_with_link_to("sibling").unwrap();
+    for target in ["..", "/"] {
+        let error = prepare_with_link_to(target).unwrap_err();
+        assert!(error.message().contains("a link leads out"), "{error:?}");
+    }
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn no_field_of_a_pod_leads_to_a_protected_path() {
