@@ -360,6 +360,8 @@ impl ClusterBuilder {
     /// Stores the cluster's state in this directory, which is created if needed. Without a data
     /// directory, the state is kept in memory.
     ///
+    /// The first start fails unless the directory is empty, so give the cluster one of its own.
+    ///
     /// ```
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

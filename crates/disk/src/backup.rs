@@ -31,7 +31,7 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The minimum length of a passphrase, in bytes.
 const PASSPHRASE_MIN: usize = 8;
 /// Part of the name of every file with backup keys.
-const KEY_FILE_MARK: &str = "backup-";
+pub(crate) const KEY_FILE_MARK: &str = "backup-";
 
 /// The key or passphrase that decrypts a backup.
 #[derive(Clone)]

@@ -14,11 +14,13 @@ use crate::seal::{OpenError, Sealer, random};
 use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind, Remedy, durable};
 
+mod contents;
 mod keys;
 mod mounts;
 mod record;
 mod whole;
 
+pub use contents::check_is_own_or_empty;
 pub use keys::{KeyFileMonitor, shared_key_file};
 pub use mounts::check_is_mounted;
 pub use record::DirectoryRecord;
@@ -76,7 +78,8 @@ impl DataDirectory {
     ///
     /// # Errors
     ///
-    /// Fails if the directory or its keys cannot be read or created.
+    /// Fails if the directory or its keys cannot be read or created, or if a directory that has
+    /// never held a member is not empty.
     pub fn open(path: &Path, key_directory: Option<&Path>) -> Result<Self, Error> {
         Self::open_on(machine(), path, key_directory)
     }
@@ -99,6 +102,7 @@ impl DataDirectory {
                 return Err(Error::new(ErrorKind::Corrupt, message).advise(Remedy::PutBack));
             }
             None => {
+                contents::check_is_own_or_empty_on(&*files, path)?;
                 let file = match key_directory {
                     Some(directory) => directory.join(random_name()?),
                     None => PathBuf::from(LOCAL_KEY_FILE),

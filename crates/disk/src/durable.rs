@@ -9,6 +9,9 @@ use std::{fs, io};
 
 use crate::files::{Access, File, Files, Machine, create, create_directories, directory_of};
 
+/// The extension of a file that is still being written.
+const TEMPORARY: &str = "coracle-unfinished";
+
 /// Replaces a file, or creates it along with its parent directories. Only the current user may read
 /// the file. It is durable when the call returns.
 ///
@@ -129,7 +132,15 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
 /// The temporary name of the file that will replace `path`. It is always the same, so leftovers of
 /// crashes do not pile up.
 pub(crate) fn temporary(path: &Path) -> PathBuf {
-    path.with_added_extension("coracle-unfinished")
+    path.with_added_extension(TEMPORARY)
+}
+
+/// Returns the name that a file has once it is complete.
+pub(crate) fn final_name(name: &str) -> &str {
+    match name.rsplit_once('.') {
+        Some((finished, TEMPORARY)) => finished,
+        _ => name,
+    }
 }
 
 /// A guard that deletes the temporary file unless it has been renamed to its final path.

@@ -43,6 +43,8 @@ pub(crate) trait Files: Debug + Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file, or a directory with all its contents.
     fn remove(&self, path: &Path) -> io::Result<()>;
+    /// Removes a directory, and fails if it has any entries.
+    fn remove_empty(&self, directory: &Path) -> io::Result<()>;
     /// Makes a directory's entries durable.
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
 }
@@ -122,6 +124,11 @@ impl Files for Machine {
         } else {
             fs::remove_file(path)
         }
+    }
+
+    fn remove_empty(&self, directory: &Path) -> io::Result<()> {
+        check_not_replaced(directory)?;
+        fs::remove_dir(directory)
     }
 
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {

@@ -23,8 +23,9 @@ pub use backup::{
     keep_backup_keys, kept_backup_keys, read_backup, write_backup,
 };
 pub use data_directory::{
-    DataDirectory, DirectoryRecord, KeyFileMonitor, Life, MARK, check_is_mounted, check_vacant,
-    create_atomically, delete_data, has_log, lock_members, rotate_keys, shared_key_file,
+    DataDirectory, DirectoryRecord, KeyFileMonitor, Life, MARK, check_is_mounted,
+    check_is_own_or_empty, check_vacant, create_atomically, delete_data, has_log, lock_members,
+    rotate_keys, shared_key_file,
 };
 pub use durable::{NewFile, move_into_place, remove_durably, rename_durably, write_file};
 pub use error::{Error, ErrorKind, Remedy};

@@ -38,6 +38,11 @@ const PASSPHRASE_ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not
 /// The comment at the top of a key file.
 const HEADING: &str = "# The key to a Coracle cluster's data, newest first. Without this file the data cannot be read: keep a copy elsewhere.\n";
 
+/// Returns whether `bytes` start like a ciphertext of any key.
+pub(crate) fn looks_sealed(bytes: &[u8]) -> bool {
+    bytes.len() >= HEAD && bytes[0] == FORMAT
+}
+
 /// The encryption keys of a data directory.
 #[derive(Clone)]
 pub struct Sealer {

@@ -629,12 +629,19 @@ fn remove_snapshots(directory: &DataDirectory, is_left_behind: impl Fn(&str) -> 
         listed => listed,
     };
     let removed = names.and_then(|names| {
-        let mut obsolete = names.iter().filter(|name| is_left_behind(name));
+        // The owner may have taken the directory for a place for `coracle snapshot save`.
+        let own = names.iter().filter(|name| is_snapshot(name));
+        let mut obsolete = own.filter(|name| is_left_behind(name));
         obsolete.try_for_each(|name| directory.files().remove(&snapshots_dir.join(name)))
     });
     if let Err(error) = removed {
         tracing::warn!(%error, "an old snapshot cannot be removed, and uses space until the next attempt");
     }
+}
+
+/// Returns whether a file in [`SNAPSHOTS`] is a snapshot, finished or not.
+fn is_snapshot(name: &str) -> bool {
+    snapshot_index(crate::durable::final_name(name)).is_some()
 }
 
 fn load_snapshot(directory: &DataDirectory, index: u64) -> Result<Bytes, Error> {

@@ -344,8 +344,9 @@ pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
     coracle_disk::rotate_keys(directory).map_err(Error::from)
 }
 
-/// Deletes a cluster's data directory. Any other directory is left untouched. A key in a separate
-/// key directory stays, because copies of the data directory need it.
+/// Deletes a cluster's data, and its directory unless that has other files too. Those stay, and so
+/// does any key that something else may need: that of the cluster's backups, and one in a separate
+/// key directory, which also decrypts copies of the data directory.
 ///
 /// # Errors
 ///

@@ -82,18 +82,19 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             .flatten();
         #[cfg(not(feature = "telemetry"))]
         let tracer = None;
-        let audit = options
-            .audit
-            .as_ref()
-            .map(AuditLog::start)
-            .transpose()?
-            .map(Arc::new);
         let mut listeners = listen(&options).await?;
         let opened = options
             .data_dir
             .as_deref()
             .map(|path| DataDirectory::open(path, options.key_dir.as_deref()));
         let directory = opened.transpose()?;
+        // This comes second, because its file may be in the data directory, which starts empty.
+        let audit = options
+            .audit
+            .as_ref()
+            .map(AuditLog::start)
+            .transpose()?
+            .map(Arc::new);
         let directory_monitor = directory.as_ref().map(DirectoryMonitor::new).transpose()?;
         let life = directory.as_ref().map_or(Life::New, DataDirectory::life);
         let address = listeners.get(&MemberId(1)).map(|(_, address)| *address);

@@ -499,6 +499,7 @@ fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
 fn a_member_survives_a_failure_to_create_its_join_token() {
     let hosts = Hosts::new(1);
     let mut cluster = Cluster::not_started();
+    coracle_disk::DataDirectory::open(&cluster.data_dir(), None).expect("it is created");
     std::fs::create_dir_all(cluster.data_dir().join("invitation.token"))
         .expect("a directory takes the file's place");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);

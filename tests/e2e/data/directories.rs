@@ -9,6 +9,7 @@ use crate::harness::{Cluster, eventually, finish, program};
 use crate::tests;
 
 tests! {
+    the_owners_files_are_neither_taken_over_nor_deleted: [],
     a_copy_starts_after_its_original_got_a_new_key_or_was_deleted: [],
     a_running_member_warns_of_a_wrong_key_file_and_restores_a_deleted_one: [],
     no_cluster_is_founded_where_the_data_is_missing_until_the_owner_says_so: [],
@@ -33,6 +34,27 @@ fn shell(cluster: &Cluster, script: &str) {
         .args(["-ec", script])
         .current_dir(cluster.directory());
     finish(command).ok();
+}
+
+fn the_owners_files_are_neither_taken_over_nor_deleted() {
+    let mut cluster = Cluster::not_started();
+    let listen = format!("{}:0", cluster.ip());
+    shell(
+        &cluster,
+        "mkdir -p data/snapshots; touch data/snapshots/cat",
+    );
+    let list = ["image", "ls", "--data-dir", "data"];
+    assert!(cluster.coracle(&list).fails().contains("needs an empty"));
+    cluster.begin(program(cluster.directory()), &["up", "--listen", &listen]);
+    assert!(!cluster.wait_for_exit().success());
+    assert!(cluster.output().contains("needs an empty"));
+    shell(&cluster, r#"test "$(ls data)" = snapshots; mv data photos"#);
+
+    cluster.start(&["--listen", &listen]);
+    shell(&cluster, "mv photos data/");
+    assert!(cluster.signal("TERM").success());
+    assert!(cluster.coracle(&DELETE).ok().contains("other files"));
+    shell(&cluster, r#"test "$(ls data)" = photos"#);
 }
 
 fn a_copy_starts_after_its_original_got_a_new_key_or_was_deleted() {

@@ -313,7 +313,14 @@ async fn delete(directory: &Path) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    print_line(&format!("Deleted {}.", directory.display()));
+    let shown = directory.display();
+    if directory.exists() {
+        print_line(&format!(
+            "Deleted the cluster's data in {shown}. The directory stays, with any other files in it."
+        ));
+    } else {
+        print_line(&format!("Deleted {shown}."));
+    }
     super::keys::print_kept_key(key_file.as_deref());
     Ok(())
 }

@@ -206,6 +206,7 @@ fn store(selector: &ClusterSelector) -> Result<coracle::cli::ImageDirectory> {
     if let Some(keys) = connection::key_dir() {
         coracle_disk::DirectoryRecord::new(&directory, &keys).check()?;
     }
+    coracle_disk::check_is_own_or_empty(&directory)?;
     if selector.data_dir.is_none() {
         note(&format!(
             "no cluster is responding: using the images in {}",

@@ -7,9 +7,10 @@ use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::contents::is_own;
 use super::{DataDirectory, DirectoryRecord, LOG, MARK, POINTER, key_file, read_pointer};
-use crate::files::{Files, UNFINISHED, create_directories, directory_of, machine};
-use crate::seal::{IMAGE_STORE, SEALED_IMAGES};
+use crate::files::{Files, UNFINISHED, create_directories, directory_of, machine, read};
+use crate::seal::{IMAGE_STORE, SEALED_IMAGES, looks_sealed};
 use crate::wal::{LogLock, SNAPSHOTS, lock, lock_at};
 use crate::{Error, ErrorKind, durable};
 
@@ -211,7 +212,8 @@ fn lock_members_on(files: &dyn Files, directory: &Path) -> Result<Vec<LogLock>, 
         .collect()
 }
 
-/// Deletes a cluster's data directory, but not a [shared key file](super::shared_key_file).
+/// Deletes a cluster's data, but not a [shared key file](super::shared_key_file). The directory
+/// itself stays if it has other files too.
 ///
 /// # Errors
 ///
@@ -227,7 +229,7 @@ pub fn delete_data(directory: &Path) -> Result<(), Error> {
 }
 
 pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
-    if !files.exists(&directory.join(MARK)) {
+    if !is_data_directory(files, directory)? {
         let message = format!(
             "{} is not deleted: it is not a cluster's data directory",
             directory.display()
@@ -237,23 +239,41 @@ pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), 
     remove_all(files, directory, lock_members_on(files, directory)?)
 }
 
-/// Removes a directory. The marker file and the pointer to the key file are removed last, so an
-/// interrupted removal can be repeated.
+/// Other programs have a file named like the marker too, so that alone is no proof.
+fn is_data_directory(files: &dyn Files, directory: &Path) -> Result<bool, Error> {
+    let mark = directory.join(MARK);
+    if !files.exists(&mark) {
+        return Ok(false);
+    }
+    if files.exists(&directory.join(POINTER)) {
+        return Ok(true);
+    }
+    // An interrupted deletion may have removed the pointer already.
+    let contents = read(files, &mark).map_err(|source| Error::file("read", &mark, source))?;
+    Ok(contents.is_some_and(|contents| looks_sealed(&contents)))
+}
+
+/// Removes Coracle's files, and then the directory if that leaves it empty. The marker file and the
+/// pointer to the key file are removed last, so an interrupted removal can be repeated.
 fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Result<(), Error> {
     let names = files
         .list(directory)
         .map_err(|source| Error::file("read", directory, source))?;
-    for name in names
-        .iter()
-        .filter(|name| ![MARK, POINTER].contains(&name.as_str()))
-    {
+    let last = [POINTER, MARK];
+    for name in names.iter().map(String::as_str) {
+        if is_own(name) && !last.contains(&name) {
+            remove(files, &directory.join(name))?;
+        }
+    }
+    for name in last {
+        sync(files, directory)?;
         remove(files, &directory.join(name))?;
     }
-    remove(files, &directory.join(POINTER))?;
-    sync(files, directory)?;
     // On Windows, a removed file may stay in its directory while it is open.
     drop(locks);
-    remove(files, directory)
+    // This fails if the directory has other files, or is a mount point or a link.
+    let _ = files.remove_empty(directory);
+    Ok(())
 }
 
 fn remove(files: &dyn Files, path: &Path) -> Result<(), Error> {

@@ -312,6 +312,13 @@ impl Files for FaultyDisk {
         self.0.lock().remove(path)
     }
 
+    fn remove_empty(&self, directory: &Path) -> io::Result<()> {
+        if !self.list(directory)?.is_empty() {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        self.remove(directory)
+    }
+
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         let mut state = self.0.lock();
         let directory = state.find(directory).ok_or(ErrorKind::NotFound)?;

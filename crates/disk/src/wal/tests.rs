@@ -395,10 +395,12 @@ fn a_snapshot_replaces_the_log_before_it() {
     opened.log.commit(directory.sealer(), &[compacted]).unwrap();
     drop(opened);
     // The same snapshot was being saved again when the process exited.
-    let unfinished = directory.snapshot_path(2).with_extension("unfinished");
+    let unfinished = crate::durable::temporary(&directory.snapshot_path(2));
+    let foreign = unfinished.with_file_name("0-monday.backup");
+    fs::write(&foreign, b"mine").unwrap();
     fs::write(&unfinished, b"sta").unwrap();
     let opened = open(&directory, None).unwrap();
-    assert!(!unfinished.exists());
+    assert!(!unfinished.exists() && foreign.exists());
     let Found { state, raft } = opened.found.unwrap();
     assert_eq!(state.unwrap(), b"state".as_slice());
     assert_eq!(
