@@ -136,7 +136,7 @@ impl Databases {
     ) -> Result<(), Status> {
         self.refuse_deleted(&claim)?;
         let failed = |error: DatabaseError| status(&error, &error);
-        let mut connection = self.connect(claim, user).await?;
+        let mut connection = self.connect(claim.for_import(), user).await?;
         connection.begin_import(length).await.map_err(failed)?;
         while let Some(part) = file.next().await {
             connection.import_part(part?).await.map_err(failed)?;

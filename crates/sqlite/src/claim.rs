@@ -35,6 +35,8 @@ pub struct Claim {
 struct Origin {
     owner: Owner,
     label: String,
+    /// Whether the caller is about to fill the database, so that no pod would start empty.
+    is_imported: bool,
 }
 
 /// Why a claim has no writer.
@@ -135,6 +137,7 @@ impl Claim {
         let origin = Origin {
             owner,
             label: label.to_owned(),
+            is_imported: false,
         };
         Self {
             key: ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, namespace, &origin.claim_name()),
@@ -154,6 +157,16 @@ impl Claim {
             origin: None,
             ..self
         }
+    }
+
+    /// Returns the same claim, but one that is created even if its workload has had another
+    /// database for the label. An import is how that one's data gets here.
+    #[must_use]
+    pub fn for_import(mut self) -> Self {
+        if let Some(origin) = &mut self.origin {
+            origin.is_imported = true;
+        }
+        self
     }
 
     pub(crate) fn is_terminating(&self, view: &View) -> bool {
@@ -194,8 +207,12 @@ impl Claim {
 
     /// Returns the request that creates the claim. It passes admission, so quotas apply.
     pub(crate) fn creation(&self, view: &View) -> Result<Request, DatabaseError> {
-        let Origin { owner, label } = self.origin.as_ref().ok_or(DatabaseError::NoSuchDatabase)?;
+        let origin = self.origin.as_ref().ok_or(DatabaseError::NoSuchDatabase)?;
+        let Origin { owner, label, .. } = origin;
         let namespace = &*self.key.namespace;
+        if !origin.is_imported {
+            origin.check_has_no_former_database(view, namespace)?;
+        }
         let owner_id = digest(&format!("{}/{}", owner.account, owner.scope));
         let siblings = view
             .list(&PERSISTENT_VOLUME_CLAIMS, Some(namespace))
@@ -206,7 +223,12 @@ impl Claim {
                 self.name()
             )));
         }
-        let origin = json!({"serviceAccount": owner.account, "scope": owner.scope, "label": label});
+        let origin = json!({
+            "serviceAccount": owner.account,
+            "scope": owner.scope,
+            "label": label,
+            "workload": owner.workload,
+        });
         let claim = json!({
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
@@ -228,9 +250,32 @@ impl Claim {
 }
 
 impl Origin {
+    /// Whoever gives a workload another ServiceAccount does not expect it to lose its data.
+    fn check_has_no_former_database(
+        &self,
+        view: &View,
+        namespace: &str,
+    ) -> Result<(), DatabaseError> {
+        let Self { owner, label, .. } = self;
+        let Some(former) = owner.former_database(view, namespace, label) else {
+            return Ok(());
+        };
+        let former = &former.key().name;
+        let workload = owner.workload.as_deref().unwrap_or_default();
+        let workload = workload.replacen('.', "/", 1);
+        Err(DatabaseError::Unavailable(format!(
+            "the ServiceAccount or the scope of {workload} has changed, so it would get a new, \
+             empty database. To take its data along, run \
+             `coracle sql pvc/{former} -n {namespace} --export {label}.db` and \
+             `coracle sql {workload} -n {namespace} --database {label} --import {label}.db --yes`. \
+             To start empty, create the claim {} yourself, or delete the old one",
+            self.claim_name()
+        )))
+    }
+
     /// Returns `sqlite.ACCOUNT.SCOPE.LABEL`, or a digest if that would be invalid or ambiguous.
     fn claim_name(&self) -> String {
-        let Owner { account, scope } = &self.owner;
+        let Owner { account, scope, .. } = &self.owner;
         let label = &self.label;
         self.owner.readable_claim_name(label).unwrap_or_else(|| {
             let digest = digest(&format!("{account}/{scope}/{label}"));
@@ -255,6 +300,7 @@ mod tests {
         let owner = Owner {
             account: account.into(),
             scope: scope.into(),
+            workload: None,
         };
         Claim::new("shop", owner, label).name().to_owned()
     }

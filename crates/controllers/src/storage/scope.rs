@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
 use coracle_api::resources::{
-    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
-    STATEFUL_SETS,
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS,
+    REPLICATION_CONTROLLERS, STATEFUL_SETS,
 };
 use coracle_api::selector::{is_dns_label, is_dns_subdomain};
 use coracle_api::storage::DELETED_IN_USE;
@@ -20,7 +20,8 @@ use serde_json::Value;
 pub const CHARS_MAX: usize = 253;
 /// How the name of every claim begins that a pod can open as a database.
 pub const DATABASE_PREFIX: &str = "sqlite";
-/// The annotation of a database's claim that has its `serviceAccount`, `scope` and `label` as JSON.
+/// The annotation of a database's claim that has its `serviceAccount`, `scope`, `label` and
+/// `workload` as JSON.
 pub const DATABASE_ORIGIN: &str = "coracle.dev/database-origin";
 /// The resources whose objects create pods.
 pub(super) const WORKLOADS: [GroupResource; 7] = [
@@ -92,6 +93,9 @@ pub struct Owner {
     pub account: String,
     /// See [`scope_of`].
     pub scope: String,
+    /// `KIND.NAME` of the pod's workload, if it has one. It has no part in the names of buckets and
+    /// databases.
+    pub workload: Option<String>,
 }
 
 impl Owner {
@@ -132,7 +136,7 @@ impl Owner {
     /// Returns the name of a database's claim, `sqlite.ACCOUNT.SCOPE.LABEL`. If that would be
     /// invalid or ambiguous, returns `None`, and the name is `sqlite-` with a digest.
     pub fn readable_claim_name(&self, label: &str) -> Option<String> {
-        let Self { account, scope } = self;
+        let Self { account, scope, .. } = self;
         let name = if scope.is_empty() {
             format!("{DATABASE_PREFIX}.{account}.{label}")
         } else {
@@ -154,11 +158,33 @@ impl Owner {
         if !digest.is_some_and(|digest| digest.chars().all(|c| c.is_ascii_hexdigit())) {
             return false;
         }
-        let claim = claim.value(None);
-        let origin = claim["metadata"]["annotations"][DATABASE_ORIGIN].as_str();
-        let origin = origin.and_then(|text| serde_json::from_str::<Value>(text).ok());
         // A digest cannot be reversed, so without its origin the claim may be anyone's.
-        origin.is_none_or(|it| it["serviceAccount"] == self.account && it["scope"] == self.scope)
+        origin_of(claim)
+            .is_none_or(|it| it["serviceAccount"] == self.account && it["scope"] == self.scope)
+    }
+
+    /// Returns the latest claim that this owner's workload had for a label while it ran with another
+    /// ServiceAccount or scope. Call it only if the owner's own claim for that label is missing.
+    pub fn former_database<'a>(
+        &self,
+        view: &'a View,
+        namespace: &'a str,
+        label: &str,
+    ) -> Option<&'a Arc<Object>> {
+        let workload = self.workload.as_ref()?;
+        // A claim that was created by hand or by a restore has no origin, but its name may tell.
+        let by_default = Self::new("", &Value::Null, Some(workload.clone()));
+        let default_name = by_default.readable_claim_name(label);
+        let is_former = |claim: &&Arc<Object>| {
+            default_name.as_deref() == Some(&*claim.key().name)
+                || origin_of(claim)
+                    .is_some_and(|it| it["workload"] == *workload && it["label"] == label)
+        };
+        view.list(&PERSISTENT_VOLUME_CLAIMS, Some(namespace))
+            .filter(|claim| claim.key().name.starts_with(DATABASE_PREFIX))
+            .filter(|claim| !claim.is_terminating())
+            .filter(is_former)
+            .max_by_key(|claim| (claim.metadata().creation_timestamp, claim.revision()))
     }
 
     /// `pod` is a pod or a template, and `workload` is the scope of its workload.
@@ -169,15 +195,21 @@ impl Owner {
             account
         };
         let chosen = pod["metadata"]["annotations"][KEY_VALUE_SCOPE].as_str();
-        let workload = workload.as_deref().filter(|_| account == "default");
-        let scope = chosen.or(workload).unwrap_or_default();
+        let implied = workload.as_deref().filter(|_| account == "default");
+        let scope = chosen.or(implied).unwrap_or_default();
         // Nothing validates an owner's name, and older pods may have any annotation.
         let plain = |c| if is_plain_char(c) { c } else { '-' };
         Self {
             account: account.to_owned(),
             scope: scope.chars().map(plain).take(CHARS_MAX).collect(),
+            workload,
         }
     }
+}
+
+fn origin_of(claim: &Object) -> Option<Value> {
+    let claim = claim.value(None);
+    serde_json::from_str(claim["metadata"]["annotations"][DATABASE_ORIGIN].as_str()?).ok()
 }
 
 fn workload_scope(kind: &str, name: &str) -> String {
