@@ -18,6 +18,10 @@ pub struct ClusterRecord {
     /// Identifies the cluster's history. It starts empty, and gets a new random value after each
     /// restore or recovery.
     pub incarnation: String,
+    /// Whether the cluster does not answer to its name under `.local`. A restored cluster starts
+    /// like this, because the original may still run. Setting the shared address ends it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub withholds_name: bool,
     /// The lowest feature level of all members at the last check. It never decreases.
     pub feature_level: u32,
     /// The feature level that each member's binary reports.

@@ -132,7 +132,8 @@ pub fn recover(
 }
 
 /// Begins a new `incarnation` from the state of a backup, which was taken at `saved_at`. Every
-/// member of the backup is removed, and a new machine becomes [`FIRST_MEMBER`].
+/// member of the backup is removed, and a new machine becomes [`FIRST_MEMBER`]. The cluster has
+/// neither its shared address nor its name.
 pub fn restore(
     mut store: Store,
     saved_at: SnapshotMark,
@@ -150,6 +151,7 @@ pub fn restore(
         apply(&mut store, mark.term, vec![marks]);
     }
     change_volumes(&mut store, mark.term, reset_if_unwritten);
+    give_up_clients(&mut store, mark.term, &members);
     let survivor = MemberRecord::voter(FIRST_MEMBER);
     NewCluster::begin(store, mark, &survivor, incarnation, now)
 }
@@ -193,6 +195,27 @@ fn remove(store: &mut Store, term: u64, members: &[MemberRecord]) {
             apply(store, term, vec![transaction]);
         }
     }
+}
+
+/// Keeps a restored cluster away from the clients of the original.
+///
+/// A restore may be a drill, while the original still runs. Its clients would accept the copy's
+/// certificate, and the writes that the copy acknowledged would be lost with it. Only the owner
+/// knows whether the original is gone for good.
+fn give_up_clients(store: &mut Store, term: u64, members: &[MemberRecord]) {
+    let view = store.view();
+    let record = ClusterRecord {
+        // A cluster that cannot grow has never had a name.
+        withholds_name: !members.is_empty(),
+        ..ClusterRecord::of(&view)
+    };
+    let mut transactions = vec![record.replace()];
+    let mut settings = view.settings();
+    if settings.shared_address().is_some() {
+        settings.address.clear();
+        transactions.push(crate::settings::put(&view, &settings));
+    }
+    apply(store, term, transactions);
 }
 
 /// Stores each PersistentVolume for which `change` returns `true`.
@@ -372,6 +395,20 @@ mod tests {
             assert_eq!(restored.placement.copies.len(), copies);
             assert_eq!(restored.reports.len(), copies);
         }
+    }
+
+    #[test]
+    fn a_restored_cluster_takes_neither_the_address_nor_the_name_of_the_original() {
+        let mut store = with_members(&[record(1, Wants::Voter)]);
+        let mut settings = store.view().settings();
+        settings.address = "192.0.2.50".into();
+        let transaction = crate::settings::put(&store.view(), &settings);
+        apply(&mut store, 1, vec![transaction]);
+
+        let cluster = restore(store, SnapshotMark::default(), "a", Timestamp::from_secs(8));
+        let view = cluster.store.view();
+        assert_eq!(view.settings().shared_address(), None);
+        assert!(ClusterRecord::of(&view).withholds_name);
     }
 
     #[test]

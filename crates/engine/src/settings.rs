@@ -7,6 +7,7 @@ use coracle_api::{Attributes, Status, canonical_json};
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::{Map, Value};
 
+use crate::ClusterRecord;
 use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
 
 /// The attempts to change the settings under concurrent writes.
@@ -71,11 +72,21 @@ impl<M> Update<M> for ChangeSettings {
         settings
             .check()
             .map_err(|error| Status::bad_request(error.to_string()))?;
-        if settings == view.settings() && !are_unreadable(view) {
+        // Whoever sets the address of a restored cluster, even to none, says that it is no drill.
+        let mut record = ClusterRecord::of(view);
+        let takes_name = record.withholds_name && self.changes.contains_key("address");
+        if settings == view.settings() && !are_unreadable(view) && !takes_name {
             return Ok(Decision::Done(settings));
         }
+        let mut transaction = put(view, &settings);
+        if takes_name {
+            record.withholds_name = false;
+            let update = record.update(view);
+            transaction.preconditions.extend(update.preconditions);
+            transaction.writes.extend(update.writes);
+        }
         Ok(Decision::Commit {
-            transaction: put(view, &settings),
+            transaction,
             output: settings,
         })
     }
@@ -92,7 +103,7 @@ pub fn are_unreadable(view: &View) -> bool {
         .is_some_and(|stored| view.decode::<SettingsObject>(stored).is_none())
 }
 
-fn put(view: &View, settings: &ClusterSettings) -> Transaction {
+pub(crate) fn put(view: &View, settings: &ClusterSettings) -> Transaction {
     let key = ClusterSettings::key();
     let precondition = Precondition::unchanged(view, key.clone());
     let put = Write::Put {

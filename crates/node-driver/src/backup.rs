@@ -65,6 +65,8 @@ pub struct BackupSummary {
     pub cluster: String,
     /// An ID that changes with each restore or recovery. It is empty before the first one.
     pub incarnation: String,
+    /// The shared address that the cluster had. A restored cluster does not take it over by itself.
+    pub shared_address: Option<std::net::Ipv4Addr>,
     /// The store's revision at the time of the backup.
     pub revision: u64,
     /// The index of the last log entry that the backup includes.
@@ -239,7 +241,8 @@ fn read_parts(
 /// whichever node had them.
 ///
 /// All earlier members count as removed, so the first start deletes their Nodes and replaces their
-/// pods.
+/// pods. The original may still run, so the restored cluster answers neither at its shared address
+/// nor to its name under `.local` until the setting `address` is set again.
 ///
 /// # Errors
 ///
@@ -434,6 +437,7 @@ fn read_stream(
         version: head.version,
         cluster: head.cluster,
         incarnation: ClusterRecord::of(&view).incarnation,
+        shared_address: view.settings().shared_address(),
         revision: view.revision().0,
         index: contents.index,
         term: contents.term,

@@ -102,9 +102,10 @@ impl Lan {
     }
 
     /// The cluster's name under `.local`, if it has several machines and this one is in a known
-    /// network.
+    /// network. A restored cluster has none until its owner says so.
     pub fn name(&self) -> Option<&str> {
-        (!self.open.lock().is_empty()).then_some(&self.name)
+        let is_withheld = coracle_engine::ClusterRecord::of(&self.replica.view()).withholds_name;
+        (!is_withheld && !self.open.lock().is_empty()).then_some(&self.name)
     }
 
     /// The facts for `coracle status`.

@@ -17,6 +17,7 @@ use crate::tests;
 
 tests! {
     the_owner_is_told_that_the_address_ends_with_the_majority: [Namespaces, Program("curl"), Members(3)],
+    a_restored_cluster_gets_the_address_and_the_name_only_when_its_owner_says_so: [Namespaces, Program("curl"), Members(3)],
     the_address_reaches_a_local_service_on_another_machine: [Namespaces, Program("curl"), Members(3)],
     a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted: [Namespaces, Program("curl"), Members(3)],
     ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them: [Namespaces, Program("curl"), Members(3)],
@@ -26,7 +27,7 @@ tests! {
 }
 
 /// The others need Avahi, Engines or minutes, so they run only if the first argument names this module.
-pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(4).0;
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(5).0;
 
 const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
 const ADDRESS: &str = "192.168.1.50";
@@ -254,6 +255,33 @@ fn a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted() {
     eventually("no machine has the address", || {
         machines.holders().pop().map_or(Ok(()), Err)
     });
+}
+
+fn a_restored_cluster_gets_the_address_and_the_name_only_when_its_owner_says_so() {
+    let machines = Machines::with_address();
+    machines.until_prints(0, "coracle status", ".local");
+    machines.run(0, "coracle snapshot save a.backup").ok();
+    // The original is silent, as it is for some seconds in each failover.
+    machines.run(0, "coracle down --all").ok();
+    machines.run(0, "coracle down --delete-data --yes").ok();
+    let restore = "coracle snapshot restore a.backup --data-dir ~/.local/share/coracle";
+    let restored = machines.run(0, restore).ok();
+    machines.run(0, "coracle up -d --listen 0.0.0.0:6443").ok();
+    let token = machines.run(0, "coracle token create").ok();
+    let token = token.lines().next().unwrap();
+    machines.run(1, "coracle down --delete-data --yes").ok();
+    let join = format!("coracle join -d 192.168.1.10:6443 --token {token}");
+    machines.run(1, &join).ok();
+    let status = machines.run(0, "coracle status").stdout;
+    let has_name = |word: &str| word.ends_with(".local");
+    assert!(!status.split_whitespace().any(has_name), "{status}");
+    assert!(!status.contains(ADDRESS), "{status}");
+
+    let take_over = format!("coracle settings --address {ADDRESS}");
+    assert!(restored.contains(&take_over), "{restored}");
+    machines.run(0, &take_over).ok();
+    check_api(&machines, ADDRESS, ADDRESS);
+    machines.until_prints(0, "coracle status", ".local");
 }
 
 fn the_address_reaches_a_local_service_on_another_machine() {

@@ -60,6 +60,9 @@ impl Lan {
 
     /// Returns one address for each network in which this member answers.
     fn addresses_of_name(&self) -> Vec<IpAddr> {
+        if self.name().is_none() {
+            return Vec::new();
+        }
         let (Some(leader), _) = self.replica.leader_and_voters() else {
             return Vec::new();
         };
