@@ -49,6 +49,12 @@ pub const MOVE: &str = "coracle.dev/move";
 /// The annotation that explains why a local volume's last move failed. The volume stayed where it
 /// was.
 pub const MOVE_FAILED: &str = "coracle.dev/move-failed";
+/// The annotation that holds the last [`Move`] that has succeeded, as JSON. It tells the nodes which
+/// of their kept files are only a second copy.
+pub const LAST_MOVE: &str = "coracle.dev/last-move";
+/// The annotation that marks the volume of a generic ephemeral volume's claim if it is `"true"`.
+/// The claim is gone by the time that its files are released.
+pub const EPHEMERAL: &str = "coracle.dev/ephemeral";
 /// The annotation that names a moved volume's former node, until that node has removed the old
 /// directory.
 pub const MOVED_FROM: &str = "coracle.dev/moved-from";
@@ -252,6 +258,17 @@ impl<'a> PersistentVolume<'a> {
     /// The volume's pending move, if it has a valid one.
     pub fn pending_move(self) -> Option<Move> {
         serde_json::from_str(self.metadata().annotations().get(MOVE)?).ok()
+    }
+
+    /// The last move, restore or conversion that has succeeded.
+    pub fn last_move(self) -> Option<Move> {
+        serde_json::from_str(self.metadata().annotations().get(LAST_MOVE)?).ok()
+    }
+
+    /// Whether the volume was provisioned for a generic ephemeral volume, and ends with its pod.
+    pub fn is_ephemeral(self) -> bool {
+        self.metadata().annotations().get(EPHEMERAL) == Some("true")
+            && self.spec().persistent_volume_reclaim_policy() == "Delete"
     }
 
     /// Whether the volume is empty because the restore that it was created for has not succeeded

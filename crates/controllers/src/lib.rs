@@ -48,6 +48,7 @@ pub use pod_index::PodIndex;
 pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};
 pub use storage::scope;
+pub use storage::users::volume_users;
 
 /// Returns the controllers whose work is done by kube-apiserver and etcd in Kubernetes.
 pub fn of_api_server() -> Vec<Box<dyn Controller>> {

@@ -4,4 +4,5 @@ pub(crate) mod ephemeral_volume;
 pub(crate) mod persistent_volume;
 pub(crate) mod replicated_volume;
 pub mod scope;
+pub(crate) mod users;
 pub(crate) mod volume_attributes_class;

@@ -50,6 +50,7 @@ pub use self::volume_directories::{DirectoryCall, Found, VolumeDirectories};
 pub use self::volume_moves::{ImportCall, ImportSource, MoveCall, VolumeMoves};
 pub use self::volume_retention::{
     RetentionCall, StoredFiles, VolumeRetention, is_needed_by_restore, is_orphaned, kept_files_of,
+    room_for_work,
 };
 
 use crate::{MemberRecord, Wants};

@@ -175,8 +175,10 @@ impl Volumes {
                         node: from.clone(),
                         cause: Box::new(cause),
                     })?;
+                let room = self.room_on(&self.link.node, directories).await?;
                 blocking(move || {
-                    archive::unpack(transfer::reader(files), &staging)?.check_is_unchanged()
+                    let files = room.limit(transfer::reader(files));
+                    archive::unpack(files, &staging)?.check_is_unchanged()
                 })
                 .await
             }
@@ -185,7 +187,8 @@ impl Volumes {
                     return Ok(path);
                 }
                 let files = self.open_upload(directories, &id).await?;
-                blocking(move || archive::unpack(files, &staging).map(drop)).await
+                let room = self.room_on(&self.link.node, directories).await?;
+                blocking(move || archive::unpack(room.limit(files), &staging).map(drop)).await
             }
             MoveCall::Install => {
                 let replaced = Kept::beside(&directory, self.replaced_files(&name)?);
@@ -214,7 +217,7 @@ impl Volumes {
             }
             MoveCall::Remove => {
                 directories
-                    .release(directory, self.replaced_files(&name)?)
+                    .release(directory, self.former_files(&name)?)
                     .await
             }
             MoveCall::Replicated(call) => {
@@ -303,8 +306,10 @@ impl Volumes {
                 .map(drop)
                 .map_err(VolumeError::Transfer);
         }
-        let root = self.directories(node)?.root()?;
+        let directories = self.directories(node)?;
+        let root = directories.root()?;
         let path = upload_file(&root, id)?;
+        let mut room = self.room_on(node, &directories).await?;
         let written = blocking(move || {
             if offset == 0 {
                 create_private_dir(&root.join(UPLOADS))?;
@@ -321,7 +326,8 @@ impl Volumes {
                 ));
             }
             // The node verifies the whole archive later, so a chunk need not be durable.
-            file.seek(SeekFrom::Start(offset))
+            room.take(chunk.len())
+                .and_then(|()| file.seek(SeekFrom::Start(offset)))
                 .and_then(|_| file.write_all(&chunk))
                 .inspect_err(|_| drop(remove_durably(&path)))
         });

@@ -97,6 +97,7 @@ impl Label {
             claim: self.claim,
             spec: self.spec,
             reason: KeptReason::Deleted,
+            was_moved: false,
             since: now.rfc3339_micro(),
             copy: Some(KeptCopy {
                 voters: self.voters,

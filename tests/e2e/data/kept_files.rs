@@ -21,6 +21,9 @@ tests! {
     a_directory_whose_node_has_missed_two_moves_is_listed_and_restored: [Members(3)],
     a_directory_without_a_volume_stays_until_it_is_restored_or_purged: [],
     a_database_is_not_replaced_with_other_files: [],
+    a_claim_without_its_finalizer_keeps_its_files_until_its_pod_has_ended: [WasmTargets],
+    an_ephemeral_volume_is_kept_only_if_it_was_taken_from_its_pod: [],
+    a_workload_with_a_new_service_account_gets_its_data_instead_of_an_empty_database: [],
     kept_files_stay_until_they_are_purged_or_the_retention_is_turned_off: [],
     directories_and_archives_are_restored_with_their_owners_and_modes: [Root],
 }
@@ -38,7 +41,7 @@ fn run(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.coracle(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn create_claim(cluster: &Cluster, name: &str, class: &str, node: &str) {
+pub(crate) fn create_claim(cluster: &Cluster, name: &str, class: &str, node: &str) {
     cluster.until_ready(&format!("node/{node}"));
     let claim = json!({
         "metadata": {"annotations": {"volume.kubernetes.io/selected-node": node}},
@@ -78,6 +81,13 @@ pub(crate) fn until_kept(cluster: &Cluster, text: &str, count: usize) -> Vec<Str
         let ids: Vec<String> = ids.map(str::to_owned).collect();
         (ids.len() == count).then_some(ids).ok_or(list)
     })
+}
+
+#[track_caller]
+fn until_no_volume(cluster: &Cluster) {
+    eventually("no volume is left", || {
+        cluster.names("pv").pop().map_or(Ok(()), Err)
+    });
 }
 
 /// Creates the Deployment `app`, whose database has one row. A pending pod may open it too.
@@ -395,4 +405,91 @@ fn a_database_is_not_replaced_with_other_files() {
     a.delete("pvc/data");
     refuses(&format!("--kept {}", until_kept(&a, "deleted", 1)[0]));
     until_row(&a, DATABASE, "tea");
+}
+
+fn a_claim_without_its_finalizer_keeps_its_files_until_its_pod_has_ended() {
+    let a = one();
+    run(&a, "settings --volume-retention 0s").ok();
+    let classes = ["local", "replicated"];
+    let notes = classes.map(|class| Notes::start_in(class, &a, class, "a"));
+    for (name, notes) in classes.into_iter().zip(notes) {
+        notes.add(&a, "monday");
+        let claim = format!("pvc/{name}");
+        a.request("DELETE", &claim, &json!({})).ok();
+        a.patch(&claim, json!({"metadata": {"finalizers": null}}));
+        a.wait("the pod is told", "/api/v1/events", |events| {
+            let warning = format!("stays until the pod {name}-0 has ended");
+            events.to_string().contains(&warning)
+        });
+    }
+    for notes in notes {
+        notes.add(&a, "tuesday");
+        notes.until_served(&a, &["monday", "tuesday"]);
+    }
+    a.delete("statefulset");
+    until_no_volume(&a);
+}
+
+fn an_ephemeral_volume_is_kept_only_if_it_was_taken_from_its_pod() {
+    let a = one();
+    for (pod, class) in [("x", "local"), ("y", "replicated"), ("rescued", "local")] {
+        let spec = json!({"storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}});
+        let volume =
+            json!({"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
+        a.create_pod(
+            pod,
+            "coracle.dev/examples/web:v1",
+            json!({"volumes": [volume]}),
+        );
+        let claim = format!("{pod}-scratch");
+        eventually("the claim is bound", || {
+            let claim = a.read(&format!("pvc/{claim}"));
+            claim.text.contains(r#""Bound""#).then_some(()).ok_or(claim)
+        });
+        if class == "local" {
+            fs::write(directory(&a, &claim).join("note"), "monday").unwrap();
+        }
+    }
+    let orphaned = json!({"metadata": {"ownerReferences": null}});
+    a.patch("pvc/rescued-scratch", orphaned);
+    a.delete("pod");
+    a.delete("pvc/rescued-scratch");
+    until_no_volume(&a);
+    until_kept(&a, "rescued-scratch", 1);
+    for (parent, count) in [("volumes", 2), ("replicated", 0)] {
+        eventually("only those files and their record are left", || {
+            let left = fs::read_dir(a.data_dir().join(parent))
+                .into_iter()
+                .flatten();
+            let left: Vec<_> = left.collect();
+            (left.len() == count).then_some(()).ok_or(left)
+        });
+    }
+}
+
+fn a_workload_with_a_new_service_account_gets_its_data_instead_of_an_empty_database() {
+    let a = one();
+    create_app(&a);
+    let select = || {
+        a.coracle(&[
+            "sql",
+            "deployment/app",
+            "SELECT count(*) FROM sqlite_schema",
+        ])
+    };
+    for (account, row) in [("first", "tea"), ("second", "first")] {
+        let template = json!({"spec": {"serviceAccountName": account}});
+        a.patch("deployment/app", json!({"spec": {"template": template}}));
+        let refusal = select().fails();
+        let commands = refusal
+            .split('`')
+            .filter_map(|it| it.strip_prefix("coracle "));
+        for command in commands {
+            run(&a, command).ok();
+        }
+        until_row(&a, &format!("sqlite.{account}.default"), row);
+        let update = format!("UPDATE t SET a = '{account}'");
+        a.coracle(&["sql", "deployment/app", &update]).ok();
+        fs::remove_file(a.path("default.db")).unwrap();
+    }
 }

@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::command_line::develop::until_contains;
-use crate::data::kept_files::{local_claim, until_kept};
+use crate::data::kept_files::{create_claim, local_claim, until_kept};
 use crate::harness::{Cluster, Notes, Options, eventually, finish, machines, program};
 use crate::tests;
 
@@ -20,6 +20,7 @@ tests! {
     a_member_runs_starts_and_accepts_deletions_on_a_full_disk: [Namespaces],
     a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members: [Namespaces, Members(3)],
     kept_files_go_before_a_low_disk_puts_the_node_under_pressure: [Namespaces],
+    a_restore_costs_no_other_claim_its_only_copy: [Namespaces],
     why_advises_freeing_space_for_a_database_on_a_full_disk: [Namespaces],
     a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_write: [Program("prlimit")],
 }
@@ -54,6 +55,13 @@ impl SmallDisk {
             filled.expect_err("the disk is small").kind(),
             std::io::ErrorKind::StorageFull
         );
+    }
+
+    /// Uses up all but this many bytes.
+    fn leave(&self, bytes: usize) {
+        let space = rustix::fs::statvfs(&self.0).unwrap();
+        let free = usize::try_from(space.f_bavail * space.f_frsize).unwrap();
+        fs::write(self.0.join("videos"), vec![1; free - bytes]).unwrap();
     }
 
     fn free(&self) {
@@ -293,6 +301,38 @@ fn a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_
     }
 }
 
+fn a_restore_costs_no_other_claim_its_only_copy() {
+    let mut cluster = Cluster::not_started();
+    fs::create_dir_all(cluster.data_dir()).unwrap();
+    let disk = SmallDisk::over(&cluster.data_dir());
+    cluster.start(&["--name", "a", "--listen", &format!("{}:0", cluster.ip())]);
+    let run = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
+    fs::write(local_claim(&cluster, "only", "a").join("note"), "tea").unwrap();
+    cluster.delete("pvc/only");
+    until_kept(&cluster, "default/only", 1);
+    fs::create_dir(cluster.path("files")).unwrap();
+    fs::write(cluster.path("files/photo"), vec![1; 2 << 20]).unwrap();
+    create_claim(&cluster, "photos", "replicated", "a");
+    run("volume restore photos --from files").ok();
+    cluster.delete("pvc/photos");
+    until_kept(&cluster, "default/photos", 1);
+    local_claim(&cluster, "other", "a");
+    create_claim(&cluster, "photos", "replicated", "a");
+
+    // The disk is low with less than 3.2 MiB.
+    disk.leave(5 << 20);
+    for restore in ["photos", "other --from files"] {
+        let refusal = run(&format!("volume restore {restore}")).fails();
+        assert!(refusal.contains("the last copy of others"), "{refusal}");
+    }
+
+    disk.free();
+    run("volume restore photos").ok();
+    disk.leave(2 << 20);
+    until_kept(&cluster, "default/photos", 0);
+    until_kept(&cluster, "default/only", 1);
+}
+
 fn kept_files_go_before_a_low_disk_puts_the_node_under_pressure() {
     let mut cluster = Cluster::not_started();
     fs::create_dir_all(cluster.data_dir()).unwrap();
@@ -323,9 +363,7 @@ fn kept_files_go_before_a_low_disk_puts_the_node_under_pressure() {
         until_kept(&cluster, &format!("default/{name}"), 1);
     }
 
-    let space = rustix::fs::statvfs(&disk.0).unwrap();
-    let free = usize::try_from(space.f_bavail * space.f_frsize).unwrap();
-    fs::write(disk.0.join("videos"), vec![1; free - (2 << 20)]).unwrap();
+    disk.leave(2 << 20);
     cluster.wait("an Event names the claim", "/api/v1/events", |events| {
         events
             .to_string()

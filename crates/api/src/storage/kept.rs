@@ -26,6 +26,8 @@ pub struct KeptFiles {
     pub spec: KeptSpec,
     /// Why the claim no longer has these files.
     pub reason: KeptReason,
+    /// Whether a move or a conversion has given the claim a copy of these very files.
+    pub was_moved: bool,
     /// When that happened by the node's clock, in RFC 3339 format.
     pub since: String,
     /// Set if the files are one copy of a replicated volume.
@@ -36,6 +38,16 @@ impl KeptFiles {
     /// Parses `since`. Files with an invalid time count as the oldest.
     pub fn time(&self) -> Timestamp {
         Timestamp::parse(&self.since).unwrap_or(Timestamp::EPOCH)
+    }
+
+    /// Returns the namespace of the claim, which is empty if the volume had none.
+    pub fn namespace(&self) -> &str {
+        self.claim.split('/').next().unwrap_or_default()
+    }
+
+    /// Returns whether these files may have writes that a backup of a namespace lacks.
+    pub fn is_newer_than_backup(&self, namespace: &str, saved_at: Timestamp) -> bool {
+        self.namespace() == namespace && self.time() >= saved_at
     }
 
     /// Returns the claim's name, or else `pv/` and that of the volume.
@@ -78,6 +90,8 @@ pub struct KeptSpec {
     pub access_modes: Vec<String>,
     /// Whether the claim holds a database.
     pub is_database: bool,
+    /// Whether the claim was a pod's scratch space, whose files are purged at once.
+    pub is_ephemeral: bool,
 }
 
 impl KeptSpec {
@@ -94,6 +108,7 @@ impl KeptSpec {
             size: size.unwrap_or_default().to_owned(),
             access_modes: volume.spec().access_modes().map(str::to_owned).collect(),
             is_database: false,
+            is_ephemeral: volume.is_ephemeral(),
         }
     }
 

@@ -8,6 +8,14 @@ use coracle_api::{Object, ObjectKey, storage};
 use crate::object::{controller_key, controller_reference, from_template, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
+/// Returns whether a claim is a pod's generic ephemeral volume. The owner alone does not tell,
+/// because a StatefulSet that scales down may hand its claims to their pods too.
+pub(super) fn is_ephemeral(claim: &Object) -> bool {
+    claim.metadata().controller().is_some_and(|owner| {
+        owner.kind == "Pod" && claim.key().name.starts_with(&format!("{}-", owner.name))
+    })
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct EphemeralVolumeController;
 

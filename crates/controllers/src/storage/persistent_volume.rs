@@ -57,7 +57,9 @@ impl Controller for PersistentVolumeController {
             Watch::of(STORAGE_CLASSES, |view, _| claims_naming(view, "")),
             Watch::of_latest(PODS, |view, pod| {
                 let databases = deleted_databases(view, &pod.key().namespace);
-                storage::claims_of(pod).chain(databases).collect()
+                let volumes = storage::claims_of(pod).flat_map(|it| former_volumes(view, &it));
+                let claims = storage::claims_of(pod).chain(databases);
+                claims.chain(volumes).collect()
             }),
             Watch::of(NODES, |view, node| {
                 let volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &node.key().name);
@@ -117,6 +119,15 @@ fn keys<'a>(objects: impl Iterator<Item = &'a Arc<Object>>) -> impl Iterator<Ite
 /// Returns the claims with this `spec.volumeName`. An empty name selects the unbound ones.
 fn claims_naming(view: &View, volume: &str) -> Vec<ObjectKey> {
     keys(view.indexed(&PERSISTENT_VOLUME_CLAIMS, attribute::VOLUME, volume)).collect()
+}
+
+/// Returns the volumes that belonged to an earlier claim with this name.
+fn former_volumes(view: &View, claim: &ObjectKey) -> Vec<ObjectKey> {
+    let present = view.object(claim).map(|it| it.attribute(attribute::VOLUME));
+    let name = storage::claim_attribute(claim);
+    keys(view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, &name))
+        .filter(|volume| present != Some(&*volume.name))
+        .collect()
 }
 
 /// Returns the terminating claims that a pod may hold without naming them.

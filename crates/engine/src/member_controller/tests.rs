@@ -379,6 +379,31 @@ fn a_deleted_volume_keeps_its_finalizer_until_its_own_directory_is_gone() {
 }
 
 #[test]
+fn a_deleted_volume_keeps_its_directory_while_a_pod_uses_it() {
+    let (mut driver, key) = directories(json!({}));
+    let metadata = json!({"finalizers": [DIRECTORY], "deletionTimestamp": "2026-01-01T00:00:00Z"});
+    let volume = json!({"metadata": metadata, "spec": {"persistentVolumeReclaimPolicy": "Delete"}});
+    let place = [(attribute::NODE, "a"), (attribute::CLAIM, "shop/data")];
+    driver.put(&key, volume, &place);
+    let put_pod = |driver: &mut Driver<_>, phase| {
+        let pod = ObjectKey::new(coracle_api::resources::PODS, "shop", "web");
+        let attributes = [
+            (attribute::CLAIMS, "data"),
+            ("spec.nodeName", "a"),
+            ("status.phase", phase),
+        ];
+        driver.put(&pod, json!({"metadata": {"uid": "pod"}}), &attributes);
+    };
+    put_pod(&mut driver, "Running");
+    assert!(driver.step(Input::Wake).is_empty());
+
+    put_pod(&mut driver, "Succeeded");
+    driver.sleep();
+    driver.call(Input::Wake);
+    assert!(releases_own_directory(&driver.call(found(&key, None))));
+}
+
+#[test]
 fn the_removal_of_a_directory_that_is_gone_already_is_made_durable_before_the_finalizer_goes() {
     let metadata = json!({"finalizers": [DIRECTORY], "deletionTimestamp": "2026-01-01T00:00:00Z"});
     let (mut driver, key) = directories(

@@ -6,17 +6,21 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::kept::KeptFiles;
 use coracle_api::storage::{DIRECTORY, DIRECTORY_FAILED, VOLUME_PROTECTION, attribute};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, UserInfo};
-use coracle_controllers::Watch;
+use coracle_controllers::{Watch, volume_users};
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use super::{Context, DriverError, MemberController, Requeue, Step, kept_files_of};
+
+/// How often a node checks whether the pods of a deleted volume have ended.
+const USERS_POLL: Duration = Duration::from_secs(1);
 
 /// A disk operation. The driver returns an error, or a [`Found`] that is empty except for `Find`.
 #[derive(Debug, PartialEq, Eq)]
@@ -113,6 +117,12 @@ impl MemberController for VolumeDirectories {
             // directory.
             return volume.patch_metadata("finalizers", json!([DIRECTORY]));
         }
+        let is_deleted = volume.is_terminating() && !volume.has(VOLUME_PROTECTION);
+        let runs_here = |pod: &Arc<Object>| pod.attribute("spec.nodeName") == self.node;
+        // The volume controller waits for these pods too, but anyone may have removed its finalizer.
+        if is_deleted && volume_users(context.view, object).iter().any(runs_here) {
+            return Step::end(Requeue::After(USERS_POLL));
+        }
         let tail = Path::new(self.parent).join(&*key.name);
         let recorded = recorded_path(&volume.value, &tail);
         volume.call(
@@ -120,8 +130,8 @@ impl MemberController for VolumeDirectories {
                 tail,
                 recorded: recorded.clone(),
             },
-            |volume, found| {
-                if volume.is_terminating() && !volume.has(VOLUME_PROTECTION) {
+            move |volume, found| {
+                if is_deleted {
                     volume.release(found)
                 } else {
                     volume.provision(found, recorded)

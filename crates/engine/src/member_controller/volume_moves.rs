@@ -14,14 +14,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
+use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::{
-    self, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM, Move, RESTORE_PENDING, attribute,
+    self, DIRECTORY, LAST_MOVE, MOVE, MOVE_FAILED, MOVED_FROM, Move, RESTORE_PENDING, attribute,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
 use coracle_base::LookupMap;
-use coracle_controllers::Watch;
+use coracle_controllers::{Watch, volume_users};
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
 use serde_json::{Value, json};
@@ -201,7 +201,7 @@ impl VolumeMoves {
         let value = volume.value(None);
         let is_replicated = PersistentVolume(&value).replicated_handle().is_some();
         let from = source_node(&volume, &move_spec);
-        let mut pods = users(view, &volume);
+        let mut pods = volume_users(view, &volume);
         let awaits_restore = PersistentVolume(&value).awaits_restore();
         if awaits_restore {
             // No pod has mounted the volume yet, so those on this node just keep waiting.
@@ -287,6 +287,7 @@ impl VolumeMoves {
             &directory,
             Some(from.as_str()).filter(|from| *from != self.node),
         );
+        switch["metadata"]["annotations"][LAST_MOVE] = json!(move_spec).to_string().into();
         if awaits_restore && move_spec.restores {
             switch["metadata"]["annotations"][RESTORE_PENDING] = Value::Null;
         }
@@ -368,22 +369,6 @@ fn refusal(view: &View, volume: &Object, move_spec: &Move, pods: &[Arc<Object>])
         "pod {:?} uses the claim, and no controller would create it again; --force deletes it",
         bare.key().name
     ))
-}
-
-/// Returns the scheduled pods that use the volume's claim and have not terminated.
-fn users(view: &View, volume: &Object) -> Vec<Arc<Object>> {
-    let Some(claim) = storage::claim_of(volume) else {
-        return Vec::new();
-    };
-    let uses = |pod: &&Arc<Object>| {
-        !pod.attribute("spec.nodeName").is_empty()
-            && !coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"))
-            && storage::claims_of(pod).any(|own| own == claim)
-    };
-    view.list(&PODS, Some(&claim.namespace))
-        .filter(uses)
-        .cloned()
-        .collect()
 }
 
 fn delete_all(mut pods: Vec<Arc<Object>>) -> Next {

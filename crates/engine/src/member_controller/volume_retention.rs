@@ -20,7 +20,7 @@ use coracle_controllers::Watch;
 use coracle_store::View;
 use serde_json::Value;
 
-use super::{Context, DriverError, MemberController, Requeue, Step};
+use super::{Context, DriverError, MemberController, Requeue, Step, is_ready};
 
 /// The most volumes that a node keeps, so that a workload with short-lived claims cannot make the
 /// list endless.
@@ -61,6 +61,61 @@ pub fn is_needed_by_restore(view: &View) -> impl Fn(&KeptFiles) -> bool + use<> 
     move |files| sources.contains(&files.id) || targets.contains(&files.volume)
 }
 
+/// Returns a test for the kept files of a node that are only a second copy of what a volume has.
+fn is_redundant(view: &View, node: &str) -> impl Fn(&KeptFiles) -> bool + use<> {
+    let mut restored = BTreeSet::new();
+    let mut moved = BTreeSet::new();
+    let mut read_here = BTreeSet::new();
+    for object in view.list(&PERSISTENT_VOLUMES, None) {
+        let value = view.decode::<Value>(object).unwrap_or_default();
+        let volume = PersistentVolume(&value);
+        if let Some(request) = volume.pending_move() {
+            if request.to == node {
+                read_here.insert(request.id);
+            } else {
+                // That node reads its own copy of the files, and this one needs room for the result.
+                restored.insert(request.id);
+            }
+        }
+        let is_intact = !object.is_terminating()
+            && volume.unavailable_reason().is_none()
+            && volume.local_node().is_none_or(|node| is_ready(view, node));
+        if let Some(last) = volume.last_move().filter(|_| is_intact) {
+            if last.restores {
+                restored.insert(last.id);
+            } else {
+                moved.insert(object.key().name.to_string());
+            }
+        }
+    }
+    move |files| {
+        let was_moved = files.was_moved && moved.contains(&files.volume);
+        // A later restore may be reading the same files.
+        (was_moved || restored.contains(&files.id)) && !read_here.contains(&files.id)
+    }
+}
+
+/// Returns how many bytes a restore, a move or a conversion may write to a node before the node
+/// would purge the only copy of some kept files, or `None` if it has no such files.
+///
+/// `headroom` is the free space above the eviction threshold, in bytes. It is negative on a disk
+/// that is low already. All of `stored` must have been measured.
+pub fn room_for_work(
+    view: &View,
+    node: &str,
+    stored: &[StoredFiles],
+    headroom: i64,
+) -> Option<u64> {
+    let is_redundant = is_redundant(view, node);
+    let is_needed = is_needed_by_restore(view);
+    let (spare, others): (Vec<&StoredFiles>, Vec<&StoredFiles>) = stored
+        .iter()
+        .partition(|one| one.is_leftover() || is_redundant(&one.files));
+    let spare_bytes: u64 = spare.iter().map(|one| one.bytes).sum();
+    let has_only_copy = others.iter().any(|one| !is_needed(&one.files));
+    has_only_copy.then(|| spare_bytes.saturating_add_signed(headroom))
+}
+
 /// Returns whether no volume has, receives or is about to release a directory on a node. That
 /// happens if the node was away during a deletion or two moves. The view must be current.
 pub fn is_orphaned(view: &View, node: &str, directory: &KeptFiles) -> bool {
@@ -87,8 +142,15 @@ pub struct StoredFiles {
     pub is_complete: bool,
     /// Whether their file system is below an eviction threshold.
     pub is_disk_low: bool,
-    /// The space that they take on such a disk. It is 0 on any other.
+    /// The space that they take. It may be 0 unless their disk is low, because measuring is slow.
     pub bytes: u64,
+}
+
+impl StoredFiles {
+    /// Whether nobody could or would restore these files.
+    fn is_leftover(&self) -> bool {
+        !self.is_complete || self.files.spec.is_ephemeral
+    }
 }
 
 /// A request to the driver. Only `List` returns anything.
@@ -104,6 +166,8 @@ pub enum RetentionCall {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
     Leftover,
+    /// The disk is low, and a volume has the same files.
+    Redundant,
     DiskLow,
     TooMany,
     Expired,
@@ -189,8 +253,10 @@ impl VolumeRetention {
         }
         let grace = EXPIRY_GRACE.min(retention);
         let crowded = crowded_namespace(stored);
+        let is_redundant = is_redundant(context.view, &self.node);
         let applies = |cause, one: &StoredFiles| match cause {
-            Cause::Leftover => !one.is_complete,
+            Cause::Leftover => one.is_leftover(),
+            Cause::Redundant => one.is_disk_low && is_redundant(&one.files),
             Cause::DiskLow => one.is_disk_low,
             Cause::TooMany => crowded == Some(namespace_of(one)),
             Cause::Expired => self
@@ -202,6 +268,7 @@ impl VolumeRetention {
         let charges = charges(context.view, stored);
         let causes = [
             Cause::Leftover,
+            Cause::Redundant,
             Cause::DiskLow,
             Cause::TooMany,
             Cause::Expired,
@@ -212,7 +279,8 @@ impl VolumeRetention {
             let oldest = stored
                 .iter()
                 .filter(|one| applies(cause, one))
-                .filter(|one| !is_needed(&one.files) && !self.failed.contains(&one.path))
+                .filter(|one| cause == Cause::Redundant || !is_needed(&one.files))
+                .filter(|one| !self.failed.contains(&one.path))
                 .min_by_key(|one| (Reverse(charge(one)), one.files.time()))?;
             Some(Purge {
                 stored: oldest.clone(),
@@ -245,6 +313,7 @@ impl VolumeRetention {
     fn report(&self, purge: &Purge, now: Now) -> Option<Request> {
         let cause = match purge.cause {
             Cause::Leftover | Cause::Expired => return None,
+            Cause::Redundant => "the disk is almost full, and a claim has these files".to_owned(),
             Cause::DiskLow => "the disk is almost full".to_owned(),
             Cause::TooMany => format!("a node keeps at most {KEPT_MAX} volumes"),
         };
@@ -269,7 +338,7 @@ impl VolumeRetention {
 }
 
 fn namespace_of(stored: &StoredFiles) -> &str {
-    stored.files.claim.split('/').next().unwrap_or_default()
+    stored.files.namespace()
 }
 
 /// What a namespace keeps on a low disk. The one with the greatest charge loses its files first.

@@ -13,7 +13,7 @@ use coracle_api::cluster::images::{CONTAINER_IMAGES, ClusterImage, ImageCopy};
 use coracle_api::json::items;
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{
-    self, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM, Move, RESTORE_PENDING, attribute,
+    self, DIRECTORY, LAST_MOVE, MOVE, MOVE_FAILED, MOVED_FROM, Move, RESTORE_PENDING, attribute,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, OS_LABEL, WORKER_ROLE};
@@ -368,8 +368,18 @@ fn check_volume(
                     *spec == here
                         && has_only(
                             annotations,
-                            &[RESTORE_PENDING, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM],
+                            &[
+                                RESTORE_PENDING,
+                                DIRECTORY,
+                                LAST_MOVE,
+                                MOVE,
+                                MOVE_FAILED,
+                                MOVED_FROM,
+                            ],
                         )
+                        && annotations.get(LAST_MOVE).is_none_or(|last| {
+                            last.as_str() == Some(&json!(pending_move).to_string())
+                        })
                         && annotations
                             .get(RESTORE_PENDING)
                             .is_none_or(|value| value.is_null() && pending_move.restores)

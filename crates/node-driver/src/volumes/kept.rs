@@ -3,17 +3,20 @@
 //! [`VolumeRetention`] decides when they go, and [`coracle_volume_driver::kept`] has their layout.
 
 mod orphans;
+mod room;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, future};
 
 use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::kept::{KeptFiles, KeptReason};
+use coracle_api::typed::PersistentVolume;
 use coracle_api::{ObjectKey, Quantity, storage};
 use coracle_disk::rename_durably;
 use coracle_disk::volume::Salvage;
@@ -33,9 +36,11 @@ use coracle_volume_driver::kept::{self, ID_CHARS, Kept};
 use futures_util::future::BoxFuture;
 use futures_util::{TryFutureExt as _, stream};
 use parking_lot::Mutex;
+use serde_json::Value;
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
+pub(super) use self::room::Room;
 use super::{Directories, VolumeError, VolumeNodes, Volumes, archive, install, upload_file};
 use crate::claims::VOLUMES;
 
@@ -53,10 +58,13 @@ pub(super) struct Retention {
     wanted: Notify,
     /// Whether the last listing found any.
     has_files: AtomicBool,
-    /// The sizes of those that it found on a low disk. Kept files never change.
+    /// The sizes of those that have been measured. Kept files never change.
     sizes: Mutex<BTreeMap<PathBuf, u64>>,
     /// The kept directories that are about to become volumes, by the volume's name.
     staged: Mutex<BTreeMap<String, Staged>>,
+    /// Held while a kept copy is read. A copy admits only one reader, and that of a failed attempt
+    /// may not have finished when the next begins.
+    export: Arc<Mutex<()>>,
 }
 
 /// The files that are about to become a local volume.
@@ -68,6 +76,13 @@ pub(super) enum Staged {
     Kept(Box<Kept>),
 }
 
+/// Which kept files to measure. That walks each of their directories once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Measure {
+    All,
+    OnLowDisk,
+}
+
 impl Retention {
     pub(super) fn new(thresholds: EvictionThresholds, docker: Option<&Path>) -> Self {
         Self {
@@ -77,6 +92,7 @@ impl Retention {
             has_files: AtomicBool::new(false),
             sizes: Mutex::default(),
             staged: Mutex::default(),
+            export: Arc::default(),
         }
     }
 
@@ -88,7 +104,7 @@ impl Retention {
         self.staged.lock().remove(volume)
     }
 
-    async fn describe(&self, found: Vec<Kept>) -> io::Result<Vec<StoredFiles>> {
+    async fn describe(&self, found: Vec<Kept>, measure: Measure) -> io::Result<Vec<StoredFiles>> {
         let known = std::mem::take(&mut *self.sizes.lock());
         let mut described = Vec::new();
         for kept in found {
@@ -99,12 +115,13 @@ impl Retention {
                 files: kept.files.clone(),
                 bytes: 0,
             };
-            if stored.is_disk_low {
-                stored.bytes = match known.get(&kept.path) {
-                    Some(bytes) => *bytes,
-                    None => blocking(move || Ok(charged_bytes(&kept))).await?,
-                };
-                self.sizes.lock().insert(stored.path.clone(), stored.bytes);
+            let mut bytes = known.get(&kept.path).copied();
+            if bytes.is_none() && (stored.is_disk_low || measure == Measure::All) {
+                bytes = Some(blocking(move || Ok(charged_bytes(&kept))).await?);
+            }
+            if let Some(bytes) = bytes {
+                stored.bytes = bytes;
+                self.sizes.lock().insert(stored.path.clone(), bytes);
             }
             described.push(stored);
         }
@@ -112,14 +129,25 @@ impl Retention {
     }
 
     fn is_disk_low(&self, directory: &Path) -> bool {
-        let is_low = |signal, amount: &Amount| {
-            amount.capacity > 0 && amount.available < self.thresholds.of(signal, amount.capacity)
+        self.headroom(directory).is_some_and(|bytes| bytes < 0)
+    }
+
+    /// Returns how many bytes can be written to the disk of a directory before it is low, or `None`
+    /// if that is unknown. The result is negative if the disk is low already.
+    fn headroom(&self, directory: &Path) -> Option<i64> {
+        let space = coracle_os::disk::space(directory).ok()?;
+        let above = |signal, amount: &Amount| {
+            let threshold = self.thresholds.of(signal, amount.capacity);
+            let difference = amount.available.checked_signed_diff(threshold);
+            difference.filter(|_| amount.capacity > 0)
         };
-        coracle_os::disk::space(directory).is_ok_and(|space| {
-            is_low(Signal::NodeDisk, &space.bytes)
-                || is_low(Signal::Inodes, &space.inodes)
-                || (self.has_engine && is_low(Signal::ImageDisk, &space.bytes))
-        })
+        let of_node = above(Signal::NodeDisk, &space.bytes);
+        let of_images = above(Signal::ImageDisk, &space.bytes).filter(|_| self.has_engine);
+        // Spare inodes say nothing about the bytes that fit, but missing ones make the disk low.
+        let of_inodes = above(Signal::Inodes, &space.inodes)
+            .filter(|inodes| *inodes < 0)
+            .map(|inodes| inodes.saturating_mul(BYTES_PER_INODE.cast_signed()));
+        [of_node, of_images, of_inodes].into_iter().flatten().min()
     }
 }
 
@@ -157,7 +185,9 @@ impl Volumes {
             }
             let directories = self.directories(node)?;
             let found = self.kept_on(node, &directories).await?;
-            let complete = found.into_iter().filter(|kept| kept.is_complete);
+            let complete = found
+                .into_iter()
+                .filter(|kept| kept.is_complete && !kept.files.spec.is_ephemeral);
             Ok(KeptList {
                 kept: complete.map(|kept| kept.files).collect(),
                 orphaned: self.orphans_on(node, &directories).await?,
@@ -236,7 +266,7 @@ impl Volumes {
                 retention
                     .has_files
                     .store(!found.is_empty(), Ordering::Relaxed);
-                return Ok(retention.describe(found).await?);
+                return Ok(retention.describe(found, Measure::OnLowDisk).await?);
             }
         }
         Ok(Vec::new())
@@ -305,10 +335,12 @@ impl Volumes {
             Some(kept) if !kept.is_complete => return Err(VolumeError::NotKept(id.to_owned())),
             Some(kept) if kept.path.is_file() => kept.path,
             Some(kept) => {
+                let export = Arc::clone(&directories.retention.export);
                 let chunks = transfer::written_by(move |out| {
                     if kept.files.copy.is_none() {
                         return archive::pack(&kept.path, out).map(drop);
                     }
+                    let _turn = export.lock();
                     let copy = Salvage::open_intact(&kept.path).map_err(io::Error::other)?;
                     archive::export(&Mount::new(copy), out).map(drop)
                 });
@@ -329,6 +361,17 @@ impl Volumes {
             kept_files_of(volume, claim.map(AsRef::as_ref)),
             KeptReason::Replaced,
         ))
+    }
+
+    /// Describes the files that a volume has left behind on this node.
+    pub(super) fn former_files(&self, volume: &str) -> Result<KeptFiles, VolumeError> {
+        let key = ObjectKey::new(PERSISTENT_VOLUMES, "", volume);
+        let value = self.link.replica.view().typed::<Value>(&key);
+        let last = value.and_then(|value| PersistentVolume(&value).last_move());
+        Ok(KeptFiles {
+            was_moved: last.is_some_and(|last| !last.restores),
+            ..self.replaced_files(volume)?
+        })
     }
 }
 

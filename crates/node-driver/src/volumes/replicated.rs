@@ -16,6 +16,7 @@ use coracle_volume_driver::kept::Kept;
 use serde_json::Value;
 
 use super::archive::Payload;
+use super::kept::Room;
 use super::{Directories, RESTORED, VolumeError, Volumes, archive};
 use crate::claims::VOLUMES;
 
@@ -52,8 +53,10 @@ impl Volumes {
             ImportCall::Check(source) => {
                 // A restored cluster gets all that its backup holds.
                 let is_chosen = matches!(source, ImportSource::Upload(_));
+                // The import itself must not run out of room, because it changes the volume.
+                let room = self.room_on(&self.link.node, directories).await?;
                 let files = self.open(directories, name, source).await?;
-                match blocking(move || archive::payload(files)).await {
+                match blocking(move || archive::payload(room.limit(files))).await {
                     Ok(payload) if is_chosen => return self.check_payload(name, payload),
                     read => read.map(drop),
                 }
@@ -63,14 +66,21 @@ impl Volumes {
                 let volume = self.mount(name, epoch).await?;
                 let directory = directories.root()?.join(VOLUMES).join(name);
                 let replaced = Kept::beside(&directory, self.replaced_files(name)?);
-                blocking(move || save_aside(&*volume, replaced)).await
+                let room = self.room_on(&self.link.node, directories).await?;
+                blocking(move || save_aside(&*volume, replaced, room)).await
             }
             ImportCall::Import { epoch, source } => {
                 let is_live = source == ImportSource::Directory;
                 let volume = self.mount(name, epoch).await?;
+                // A conversion has no check, and returns to its directory after a failure.
+                let room = if is_live {
+                    self.room_on(&self.link.node, directories).await?
+                } else {
+                    Room::UNLIMITED
+                };
                 let files = self.open(directories, name, source).await?;
                 blocking(move || {
-                    let summary = archive::import(files, &*volume)?;
+                    let summary = archive::import(room.limit(files), &*volume)?;
                     if is_live {
                         summary.check_is_unchanged()?;
                     }
@@ -159,7 +169,7 @@ fn write_archive(volume: &dyn FileSystem, out: &mut dyn io::Write) -> io::Result
 }
 
 /// Saves the files that a restore is about to replace, as an archive beside the local volumes.
-fn save_aside(volume: &dyn FileSystem, mut replaced: Kept) -> io::Result<()> {
+fn save_aside(volume: &dyn FileSystem, mut replaced: Kept, room: Room) -> io::Result<()> {
     let entries = volume.list(InodeId::ROOT).map_err(io::Error::other)?;
     if entries.is_empty() {
         return Ok(());
@@ -167,7 +177,7 @@ fn save_aside(volume: &dyn FileSystem, mut replaced: Kept) -> io::Result<()> {
     replaced.path.add_extension("tar");
     let path = &replaced.path;
     let mut file = NewFile::begin(path)?;
-    let summary = write_archive(volume, file.file())?;
+    let summary = write_archive(volume, &mut room.limit(file.file()))?;
     if let Some(error) = summary.error {
         // Damaged files may be the reason for the restore. Any other failure must stop it.
         if !summary.is_damaged {

@@ -3,8 +3,8 @@
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{
-    LOCAL_DRIVER, NO_PROVISIONER, REPLICATED_DRIVER, RESTORE_PENDING, SELECTED_NODE, affinity_to,
-    attribute,
+    EPHEMERAL, LOCAL_DRIVER, NO_PROVISIONER, REPLICATED_DRIVER, RESTORE_PENDING, SELECTED_NODE,
+    affinity_to, attribute,
 };
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::{Object, ObjectKey};
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::{PROVISIONED_BY, uses};
 use crate::Action;
 use crate::object::{notice, patch, value_of, warning};
+use crate::storage::ephemeral_volume::is_ephemeral;
 use crate::storage::replicated_volume::eligible_nodes;
 
 /// The annotations by which an external provisioner finds its claims.
@@ -62,7 +63,7 @@ pub(super) fn provision_volume(
         REPLICATED_DRIVER
             if selected.is_some() || !class.waits_for_consumer() || needs_no_scheduler() =>
         {
-            create(object, new_volume(claim, class))
+            create(object, new_volume(object, claim, class))
         }
         _ if selected.is_none() && class.waits_for_consumer() => {
             vec![notice(
@@ -76,7 +77,7 @@ pub(super) fn provision_volume(
         }
         LOCAL_DRIVER => match selected.or_else(|| emptiest_node(view, class)) {
             Some(node) => {
-                let mut volume = new_volume(claim, class);
+                let mut volume = new_volume(object, claim, class);
                 volume["spec"]["csi"]["volumeAttributes"] = json!({"node": node});
                 volume["spec"]["nodeAffinity"] = affinity_to(node);
                 create(object, volume)
@@ -137,7 +138,7 @@ fn emptiest_node<'a>(view: &'a View, class: StorageClass<'_>) -> Option<&'a str>
 }
 
 /// Returns the volume that one of Coracle's provisioners creates for a claim.
-fn new_volume(claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Value {
+fn new_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Value {
     let driver = class.provisioner();
     // The name derives from the claim's uid, so a repeated attempt cannot create a second volume.
     let name = format!("pvc-{}", claim.metadata().uid());
@@ -155,6 +156,9 @@ fn new_volume(claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Valu
     });
     if let Some(value) = claim.metadata().annotations().get(RESTORE_PENDING) {
         volume["metadata"]["annotations"][RESTORE_PENDING] = value.into();
+    }
+    if is_ephemeral(object) {
+        volume["metadata"]["annotations"][EPHEMERAL] = "true".into();
     }
     volume
 }

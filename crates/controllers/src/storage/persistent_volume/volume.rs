@@ -1,7 +1,7 @@
 //! Reconciles a volume: its phase, its reclaim policy and its finalizers.
 
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::storage::{self, BOUND_BY_CONTROLLER, DIRECTORY, VOLUME_PROTECTION};
+use coracle_api::storage::{self, BOUND_BY_CONTROLLER, DIRECTORY, EPHEMERAL, VOLUME_PROTECTION};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 use super::{PROVISIONED_BY, uses};
 use crate::Action;
 use crate::object::{is_held_by, patch, read, set_finalizer, warning};
+use crate::storage::ephemeral_volume::is_ephemeral;
+use crate::storage::users::volume_users;
 
 pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'_>) -> Vec<Action> {
     let uid = volume.spec().claim_ref().uid();
@@ -21,6 +23,11 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
         match PersistentVolumeClaim(&claim).volume_key() {
             None => return Vec::new(),
             Some(named) if named == *object.key() => {
+                // Someone has taken the claim away from its pod, in order to keep it.
+                if annotations.get(EPHEMERAL).is_some() && !is_ephemeral(&stored) {
+                    let unmarked = json!({"metadata": {"annotations": {EPHEMERAL: null}}});
+                    return vec![patch(object, None, unmarked)];
+                }
                 return enter(object, volume, "Bound", None).map_or_else(
                     || report_absence(view, volume, stored.key()),
                     |one| vec![one],
@@ -40,6 +47,9 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
             }
         }
     }
+    if let Some(actions) = wait_for_users(view, object, volume) {
+        return actions;
+    }
     if is_held_by(object, VOLUME_PROTECTION) {
         return vec![set_finalizer(object, VOLUME_PROTECTION, false)];
     }
@@ -55,6 +65,29 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
     } else {
         reclaim(object, volume)
     }
+}
+
+/// Holds up the reclaiming of a volume that a pod still uses, because its claim's finalizer was
+/// removed by hand. Returns `None` if no pod does.
+fn wait_for_users(
+    view: &View,
+    object: &Object,
+    volume: PersistentVolume<'_>,
+) -> Option<Vec<Action>> {
+    if !volume.is_managed() || volume.spec().claim_ref().uid().is_empty() {
+        return None;
+    }
+    let users = volume_users(view, object);
+    let pod = users.first()?;
+    let message = format!(
+        "The claim is gone, but its volume {} stays until the pod {} has ended",
+        object.key().name,
+        pod.key().name
+    );
+    let released = enter(object, volume, "Released", Some(&message));
+    Some(released.map_or_else(Vec::new, |status| {
+        status.then(warning(pod, "ClaimDeleted", message)).into()
+    }))
 }
 
 /// Moves the volume to a phase. If it is already in that phase, the status is left as a client

@@ -118,7 +118,7 @@ fn a_claim_says_so_if_no_node_can_hold_a_copy() {
 }
 
 #[test]
-fn a_volume_grows_and_is_deleted_with_its_claim() {
+fn a_volume_grows_and_is_deleted_once_its_claim_and_its_pods_are_gone() {
     let mut h = provisioning(&["a"], &format!("{NEW_CLAIM}\npod/p node=a {MOUNTS}"));
     h.change("pvc/data spec.resources.requests.storage=2Gi");
     assert_eq!(
@@ -127,7 +127,18 @@ fn a_volume_grows_and_is_deleted_with_its_claim() {
     );
     h.world.remove("pvc/data");
     h.change("");
-    assert_eq!(h.world.names(&PERSISTENT_VOLUMES), [""; 0]);
+    assert_eq!(h.world.names(&PERSISTENT_VOLUMES), ["pvc-claim"]);
+    check_event(&h, "stays until the pod p has ended");
+
+    // A pod that gets a later claim of the same name does not hold the volume.
+    h.advance(secs(5));
+    h.change(&NEW_CLAIM.replace(" metadata.uid=claim", ""));
+    let later = h.world.field("pvc/data", "spec.volumeName");
+    h.change(&format!("pod/later node=a {MOUNTS}"));
+    assert_eq!(h.world.names(&PERSISTENT_VOLUMES).len(), 2);
+    h.world.remove("pod/p");
+    h.change("");
+    assert_eq!(h.world.names(&PERSISTENT_VOLUMES), [later]);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! When a node purges kept files.
 
 use coracle_api::resources::RESOURCE_QUOTAS;
-use coracle_api::storage::MOVE;
 use coracle_api::storage::kept::KeptFiles;
+use coracle_api::storage::{LAST_MOVE, MOVE};
 use coracle_base::Timestamp;
 
 use super::*;
@@ -38,6 +38,14 @@ impl Node {
             room: usize::MAX,
             events: 0,
         }
+    }
+
+    /// Stores a volume with a restore or a move under this annotation.
+    fn put_volume(&mut self, name: &str, annotation: &str, mut request: Value) {
+        request["force"] = false.into();
+        let volume = json!({"metadata": {"annotations": {annotation: request.to_string()}}});
+        let key = ObjectKey::new(PERSISTENT_VOLUMES, "", name);
+        self.driver.put(&key, volume, &[]);
     }
 
     /// Lets time pass, and returns the IDs that are purged then.
@@ -89,10 +97,7 @@ fn kept_files_last_a_week_even_if_the_clock_is_briefly_wrong() {
 #[test]
 fn a_low_disk_costs_only_the_oldest_kept_files_that_no_restore_reads() {
     let mut node = Node::keeping(&["shop/data"; 4]);
-    let request = json!({"id": "0", "to": "a", "restores": true, "force": false});
-    let volume = json!({"metadata": {"annotations": {MOVE: request.to_string()}}});
-    node.driver
-        .put(&ObjectKey::new(PERSISTENT_VOLUMES, "", "v"), volume, &[]);
+    node.put_volume("v", MOVE, json!({"id": "0", "to": "a", "restores": true}));
     node.room = 2;
     assert_eq!(node.purges_after(DAY), ["1", "2"]);
     assert_eq!(node.events, 2);
@@ -114,4 +119,40 @@ fn a_low_disk_costs_a_namespace_beyond_its_quota_first_and_then_the_one_that_kee
         .put(&ObjectKey::new(RESOURCE_QUOTAS, "lab", "q"), quota, &[]);
     node.room = 2;
     assert_eq!(node.purges_after(DAY), ["2", "1"]);
+}
+
+#[test]
+fn the_files_of_an_ephemeral_volume_are_not_kept() {
+    let mut node = Node::keeping(&["shop/data", "shop/build-scratch"]);
+    node.stored[1].files.spec.is_ephemeral = true;
+    assert_eq!(node.purges_after(Duration::ZERO), ["1"]);
+    assert_eq!(node.events, 0);
+}
+
+#[test]
+fn a_low_disk_costs_the_files_that_a_claim_has_too_before_an_only_copy() {
+    let mut node = Node::keeping(&["shop/only", "shop/restored", "shop/moved", "shop/restoring"]);
+    node.stored[2].files.volume = "moved".into();
+    node.stored[2].files.was_moved = true;
+    let request = |id, restores| json!({"id": id, "to": "b", "restores": restores});
+    node.put_volume("restored", LAST_MOVE, request("1", true));
+    node.put_volume("moved", LAST_MOVE, request("x", false));
+    node.put_volume("restoring", MOVE, request("3", true));
+    assert!(node.purges_after(DAY).is_empty());
+    node.room = 1;
+    assert_eq!(node.purges_after(DAY), ["1", "2", "3"]);
+}
+
+#[test]
+fn work_may_use_the_space_of_redundant_files_but_not_that_of_an_only_copy() {
+    let mut node = Node::keeping(&["shop/only", "shop/restored"]);
+    let room = |node: &Node, headroom| {
+        room_for_work(&node.driver.store.view(), "a", &node.stored, headroom)
+    };
+    let restore = |id| json!({"id": id, "to": "a", "restores": true});
+    assert_eq!(room(&node, 30), Some(30));
+    node.put_volume("v", LAST_MOVE, restore("1"));
+    assert_eq!([room(&node, 30), room(&node, -200)], [Some(130), Some(0)]);
+    node.put_volume("w", MOVE, restore("0"));
+    assert_eq!(room(&node, 0), None);
 }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use coracle_api::json::items;
 use coracle_api::resources::{NODES, STORAGE_CLASSES};
 use coracle_api::storage::{
-    self, CONVERTING_FROM, DIRECTORY, FEATURE_REPLICATED_VOLUMES, LOCAL_DRIVER, MOVE, MOVE_FAILED,
-    MOVED_FROM, Move, REPLICATED_CLASS, REPLICATED_DRIVER, RESTORE_PENDING,
+    self, CONVERTING_FROM, DIRECTORY, FEATURE_REPLICATED_VOLUMES, LAST_MOVE, LOCAL_DRIVER, MOVE,
+    MOVE_FAILED, MOVED_FROM, Move, REPLICATED_CLASS, REPLICATED_DRIVER, RESTORE_PENDING,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::workload::pod::is_declared;
@@ -251,6 +251,7 @@ fn completion(volume: PersistentVolume<'_>, request: &Move) -> Value {
     let annotations =
         json!({MOVE: null, MOVE_FAILED: null, RESTORE_PENDING: null, DIRECTORY: null});
     let mut patch = json!({"metadata": {"annotations": annotations}});
+    patch["metadata"]["annotations"][LAST_MOVE] = json!(request).to_string().into();
     // A restore also ends a conversion whose node was lost, but it never deletes that node's files.
     if volume.converting_from().is_some() {
         patch["spec"]["csi"]["volumeAttributes"] = Value::Null;
