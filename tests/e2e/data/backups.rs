@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use serde_json::json;
 
+use super::kept_files::{local_claim, until_kept};
 use crate::harness::machines::token;
 use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, program};
 use crate::tests;
@@ -14,6 +15,7 @@ tests! {
     a_claim_that_waits_for_its_restore_is_missing_from_a_backup_instead_of_empty: [],
     deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes: [WasmTargets],
     a_deleted_namespace_comes_back_with_its_secrets_keys_and_database: [],
+    the_restore_of_a_namespace_offers_the_kept_files_that_are_newer_than_its_backup: [],
     one_key_opens_the_backups_of_all_members_and_a_stolen_one_opens_no_later_backup: [Members(2)],
     a_backup_that_lacks_a_claim_fails_on_any_machine_and_restores_no_empty_claim: [WasmTargets],
     scheduled_backups_are_pruned_and_a_lost_directory_is_reported: [],
@@ -83,6 +85,15 @@ fn check_has(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in: {text}");
 }
 
+/// Returns the arguments of the command that follows `words` in some output.
+#[track_caller]
+fn advice<'a>(output: &'a str, words: &str) -> &'a str {
+    let (_, rest) = output
+        .split_once(&format!("{words}: coracle "))
+        .expect(output);
+    rest.lines().next().unwrap_or_default()
+}
+
 fn deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes() {
     let cluster = cluster_on_node_a();
     let classes = ["local", "replicated"];
@@ -108,8 +119,26 @@ fn deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes()
     );
     run(&cluster, &format!("{restore} --existing keep")).ok();
     until_served(&["monday", "tuesday"]);
-    run(&cluster, &format!("{restore} --existing replace")).ok();
+    let replaced = run(&cluster, &format!("{restore} --existing replace")).ok();
     until_served(&["monday"]);
+    run(&cluster, advice(&replaced, "To undo the changes")).ok();
+    until_served(&["monday", "tuesday"]);
+}
+
+fn the_restore_of_a_namespace_offers_the_kept_files_that_are_newer_than_its_backup() {
+    let cluster = Cluster::up();
+    let sql = |text| cluster.coracle(&["sql", "-n", "shop", "pvc/sqlite.default.orders", text]);
+    cluster.apply(SHOP);
+    sql("CREATE TABLE orders AS SELECT 'teapot'").ok();
+    run(&cluster, "snapshot save a.backup").ok();
+    sql("INSERT INTO orders VALUES ('kettle')").ok();
+    cluster.delete(NAMESPACE);
+    until_kept(&cluster, "shop/", 1);
+
+    let restored = run(&cluster, "snapshot restore a.backup -n shop").ok();
+    assert!(!sql("SELECT * FROM orders").ok().contains("kettle"));
+    run(&cluster, advice(&restored, "To use them instead")).ok();
+    check_has(&sql("SELECT * FROM orders").ok(), "kettle");
 }
 
 fn a_deleted_namespace_comes_back_with_its_secrets_keys_and_database() {
@@ -164,19 +193,22 @@ fn a_deleted_namespace_comes_back_with_its_secrets_keys_and_database() {
     run(&cluster, &format!("{restore} --existing keep")).ok();
     assert_eq!(cart(), "coffee");
     assert_eq!(cluster.field(&secret, "/data/password"), "bmV3");
+    sql("INSERT INTO orders VALUES ('kettle')").ok();
+    let orders = || sql("SELECT * FROM orders").ok();
+    local_claim(&cluster, "unrelated", &cluster.names("nodes")[0]);
     let replaced = run(&cluster, &format!("{restore} --existing replace")).ok();
+    assert!(!orders().contains("kettle"));
     assert_eq!(cart(), "tea");
     assert_eq!(cluster.field(&secret, "/data/password"), "b2xk");
 
-    let mut words = replaced.split_whitespace();
-    let copy = words
-        .find(|word| word.starts_with("shop.replaced-"))
-        .expect(&replaced);
-    let undo = format!("snapshot restore {copy} -n shop --existing replace");
-    check_has(
-        &run(&cluster, &undo).fails(),
-        "need `coracle volume restore`",
-    );
+    // The undo does not depend on the files that the node keeps.
+    run(&cluster, "volume purge --all --yes").ok();
+    let undo = advice(&replaced, "To undo the changes");
+    run(&cluster, undo).ok();
+    check_has(&orders(), "kettle");
+    let saved = undo.split(' ').nth(2).unwrap();
+    let contents = run(&cluster, &format!("snapshot inspect {saved}")).ok();
+    assert!(!contents.contains("default/unrelated"), "{contents}");
     assert_eq!(cart(), "coffee");
     assert_eq!(cluster.field(&secret, "/data/password"), "bmV3");
 }

@@ -48,6 +48,7 @@ pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
             let key = backup_key_on(&connection, &key).await?;
             Box::pin(namespace::restore(
                 &connection,
+                &selector,
                 &file,
                 &key,
                 &name,
@@ -87,6 +88,7 @@ async fn save(
     };
     let request = SnapshotRequest {
         state_only,
+        claims_of: None,
         passphrase,
     };
     let summary = download(&connection, &request, key, destination).await?;
@@ -245,6 +247,12 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
     print_line(
         "Stop the old workers too, and keep every old data directory: its `volumes` may be newer than the backup.",
     );
+    let address = summary.shared_address;
+    print_line(&format!(
+        "In case this is a drill, the cluster has no shared address and no name under .local. \
+         If the old cluster is gone for good, run after the start: coracle settings --address {}",
+        address.map_or_else(|| "none".to_owned(), |address| address.to_string())
+    ));
     print_line(&format!(
         "Start it: coracle up --data-dir {}",
         shell_word(data_dir)

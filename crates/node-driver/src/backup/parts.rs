@@ -69,11 +69,13 @@ impl std::fmt::Display for Part {
 }
 
 /// Streams a whole backup: the state, followed by the images and volumes of a view. A part that no
-/// node sends is recorded as missing, in the backup and in the report.
+/// node sends is recorded as missing, in the backup and in the report. If `claims_of` names a
+/// namespace, the volumes of all others are left out.
 pub fn stream(
     pieces: BackupPieces,
     report: BackupReport,
     files: Option<(ImageReplicator, Volumes, View)>,
+    claims_of: Option<String>,
 ) -> BackupStream {
     let (finished, final_report) = oneshot::channel();
     let (out, chunks) = mpsc::channel(CHUNKS_MAX);
@@ -81,6 +83,7 @@ pub fn stream(
         let mut writer = Writer {
             pieces,
             report,
+            claims_of,
             out,
         };
         writer.flush().await?;
@@ -107,6 +110,7 @@ pub fn stream(
 struct Writer {
     pieces: BackupPieces,
     report: BackupReport,
+    claims_of: Option<String>,
     out: mpsc::Sender<Bytes>,
 }
 
@@ -117,8 +121,15 @@ impl Writer {
         volumes: &Volumes,
         view: View,
     ) -> io::Result<()> {
-        let stored: Vec<_> = view.list(&PERSISTENT_VOLUMES, None).cloned().collect();
-        let unbound = unbound_parts(&view);
+        let namespace = self.claims_of.as_deref();
+        let mut stored: Vec<_> = view.list(&PERSISTENT_VOLUMES, None).cloned().collect();
+        if let Some(namespace) = namespace {
+            stored.retain(|volume| {
+                let claim = coracle_api::storage::claim_of(volume);
+                claim.is_some_and(|claim| &*claim.namespace == namespace)
+            });
+        }
+        let unbound = unbound_parts(&view, namespace);
         drop(view);
         for part in unbound {
             self.add(&part, Err(PartError::AwaitsRestore)).await?;
@@ -224,9 +235,9 @@ pub(super) fn unbound_claim_lacks_files(claim: PersistentVolumeClaim<'_>) -> boo
 
 /// Returns a part for each unbound claim that lacks its files. The claim's UID stands in for the
 /// name of a volume.
-fn unbound_parts(view: &View) -> Vec<Part> {
+fn unbound_parts(view: &View, namespace: Option<&str>) -> Vec<Part> {
     let mut parts = Vec::new();
-    for object in view.list(&PERSISTENT_VOLUME_CLAIMS, None) {
+    for object in view.list(&PERSISTENT_VOLUME_CLAIMS, namespace) {
         let value = object.value(None);
         let claim = PersistentVolumeClaim(&value);
         if unbound_claim_lacks_files(claim) {

@@ -125,6 +125,9 @@ pub struct SnapshotRequest {
     /// Whether to leave out the imported images and the files of local volumes.
     #[serde(deserialize_with = "flag")]
     pub state_only: bool,
+    /// Leaves out the files of all volumes whose claims are not in this namespace.
+    #[serde(deserialize_with = "text")]
+    pub claims_of: Option<String>,
     /// Encrypts the backup, in place of the cluster's backup key.
     #[serde(deserialize_with = "text")]
     pub passphrase: Option<String>,

@@ -21,6 +21,7 @@ use coracle_node_driver::backup::{self, BackupReport, BackupStream};
 use coracle_node_driver::images::Images;
 use coracle_node_driver::logs::LogStore;
 use coracle_os::task::spawn_blocking;
+use coracle_routes::types::SnapshotRequest;
 use coracle_routes::types::{NewToken, TokenRequest};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -115,6 +116,21 @@ impl HttpServer {
         passphrase: Option<String>,
         with_files: bool,
     ) -> Result<BackupStream, Status> {
+        let request = SnapshotRequest {
+            state_only: !with_files,
+            claims_of: None,
+            passphrase,
+        };
+        self.save_as_requested(request).await
+    }
+
+    /// Like [`Self::save`], with all the options of the route.
+    pub(super) async fn save_as_requested(
+        &self,
+        request: SnapshotRequest,
+    ) -> Result<BackupStream, Status> {
+        let with_files = !request.state_only;
+        let passphrase = request.passphrase;
         self.replica.check_is_full()?;
         self.replica.read().await?;
         // Read the keys before the state. A restored member can follow its state to newer keys, but
@@ -156,7 +172,12 @@ impl HttpServer {
         let (pieces, report) = saved
             .await
             .map_err(|error| Status::internal(format!("cannot create the backup: {error}")))??;
-        Ok(backup::parts::stream(pieces, report, files))
+        Ok(backup::parts::stream(
+            pieces,
+            report,
+            files,
+            request.claims_of,
+        ))
     }
 }
 

@@ -16,11 +16,12 @@ use coracle::BackupKey;
 use coracle::cli::backup::namespace::{
     Contents, PartReader, SavedClaim, SavedImage, SavedNamespace, SavedObject, StoredValue,
 };
+use coracle::cli::shell_word;
 use coracle_api::json::{items, text};
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::storage::RESTORE_PENDING;
 use coracle_api::typed::{AnyObject, Node};
-use coracle_base::OrderBy as _;
+use coracle_base::{OrderBy as _, Timestamp};
 use coracle_routes::table::{ImportImage, SetValue};
 use coracle_routes::types::{KeyParameters, NameParameters, SnapshotRequest};
 use coracle_why::pluralize;
@@ -44,6 +45,7 @@ const ATTEMPTS_MAX: usize = 10;
 
 pub(super) async fn restore(
     connection: &Connection,
+    selector: &ClusterSelector,
     file: &Path,
     key: &BackupKey,
     name: &str,
@@ -68,7 +70,7 @@ pub(super) async fn restore(
         ),
         Some(Existing::Keep) => print_line(&format!("These stay as they are:{conflicts}")),
         Some(Existing::Replace) => {
-            let saving = Box::pin(target.save_replaced(&plan));
+            let saving = Box::pin(target.save_replaced(&plan, selector));
             saving.await.context("nothing was restored, because what it would replace cannot be saved in the current directory")?;
             print_line(&format!("Replacing these:{conflicts}"));
         }
@@ -105,6 +107,8 @@ pub(super) async fn restore(
     for data in &saved.left_out {
         print_line(&format!("The backup leaves out {data}."));
     }
+    let saved_at = Timestamp::parse(&saved.saved_at).unwrap_or(Timestamp::EPOCH);
+    volume::kept::print_newer(connection, name, saved_at, &options_of(selector)).await;
     ensure!(
         missing.is_empty(),
         "the namespace {name} is restored only in part:{}",
@@ -119,6 +123,18 @@ pub(super) async fn restore(
         pluralize(plan.claims.len(), "claim"),
     ));
     Ok(())
+}
+
+/// Returns the options with which a suggested command reaches the same cluster, each after a space.
+fn options_of(selector: &ClusterSelector) -> String {
+    let options = [
+        ("--data-dir", &selector.data_dir),
+        ("--kubeconfig", &selector.kubeconfig),
+    ];
+    let given = options
+        .into_iter()
+        .filter_map(|(name, path)| Some(format!(" {name} {}", shell_word(path.as_deref()?))));
+    given.collect()
 }
 
 fn list(lines: &[String]) -> String {
@@ -168,23 +184,26 @@ impl Target<'_> {
         }
     }
 
-    /// Saves a backup that has the objects, keys and images that a plan replaces. The files of
-    /// claims need none, because their nodes keep them.
-    async fn save_replaced(self, plan: &Plan<'_>) -> Result<()> {
-        if !plan.state_differs && !plan.images_differ {
-            return Ok(());
-        }
+    /// Saves a backup with everything that a plan replaces, and prints how to restore it.
+    ///
+    /// The nodes keep the replaced files of claims too, but a full disk or a short retention may
+    /// have cost those by the time of the undo.
+    async fn save_replaced(self, plan: &Plan<'_>, selector: &ClusterSelector) -> Result<()> {
         let time = SystemTime::UNIX_EPOCH.elapsed()?.as_millis();
         let file = format!("{}.replaced-{time}.backup", self.namespace);
         let destination = Destination::new_file(Path::new(&file))?;
         let key = BackupKey::Known(Vec::from_iter(super::fetch_key(self.connection).await?));
         let request = SnapshotRequest {
-            state_only: !plan.images_differ,
+            state_only: !plan.files_differ,
+            claims_of: Some(self.namespace.to_owned()),
             passphrase: None,
         };
         let summary = super::download(self.connection, &request, key, destination).await?;
         print_line(&format!(
-            "Saved the present state. To undo the changes, restore {file}"
+            "Saved the present state. To undo the changes: \
+             coracle snapshot restore {file} -n {} --existing replace{}",
+            self.namespace,
+            options_of(selector)
         ));
         // A lost claim is often the reason for the restore, so it must not prevent it.
         for missing in &summary.missing {

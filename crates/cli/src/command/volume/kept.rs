@@ -2,9 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle::cli::shell_word;
 use coracle_api::storage::kept::{CopyPosition, KeptFiles, KeptReason};
 use coracle_api::typed::Node;
 use coracle_api::well_known::WORKER_ROLE;
@@ -277,6 +279,35 @@ async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
         ]
     };
     Ok(inventory.versions.iter().map(row).collect())
+}
+
+/// Prints the kept files that may have writes which the backup of a namespace lacks, with the
+/// commands that restore them. Those end in `options`. The restore of the backup has happened by
+/// now, so a failure is only a note.
+pub(crate) async fn print_newer(
+    connection: &Connection,
+    namespace: &str,
+    saved_at: Timestamp,
+    options: &str,
+) {
+    let mut versions = match Inventory::read(connection).await {
+        Ok(inventory) => inventory.versions,
+        Err(error) => return note(&format!("Could not list the kept files: {error:#}.")),
+    };
+    versions.retain(|version| version.files().is_newer_than_backup(namespace, saved_at));
+    if !versions.is_empty() {
+        print_line("The nodes keep these files, which may be newer than the backup:");
+    }
+    for version in &versions {
+        let files = version.files();
+        let (_, claim) = files.claim.split_once('/').unwrap_or_default();
+        // A worker may have sent any text, and this line is meant to be pasted into a shell.
+        let [claim, id] = [claim, &files.id].map(|word| shell_word(Path::new(&printable(word))));
+        print_line(&format!("  {}", version.describe()));
+        print_line(&format!(
+            "    To use them instead: coracle volume restore {claim} -n {namespace} --kept {id}{options}"
+        ));
+    }
 }
 
 /// Describes the kept files that cannot be fully restored without a node.

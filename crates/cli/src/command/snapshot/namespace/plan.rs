@@ -35,10 +35,8 @@ pub(super) struct Plan<'a> {
     pub(super) images: Vec<&'a SavedImage>,
     /// What exists and may differ. It has a step only if it is to be replaced.
     pub(super) conflicts: Vec<String>,
-    /// Whether the conflicts include objects or keys.
-    pub(super) state_differs: bool,
-    /// Whether they include images.
-    pub(super) images_differ: bool,
+    /// Whether the conflicts include images or the files of claims.
+    pub(super) files_differ: bool,
     /// What is needed, but not in the backup.
     pub(super) missing: Vec<String>,
     /// The Jobs and pods that are not started again.
@@ -105,7 +103,6 @@ impl<'a> Plan<'a> {
             Some(present) if objects::desired(resource, &present) == desired => return Ok(()),
             Some(_) => {
                 self.conflicts.push(title(saved));
-                self.state_differs = true;
                 if !self.replaces() {
                     return Ok(());
                 }
@@ -141,6 +138,7 @@ impl<'a> Plan<'a> {
         let is_foreign = saved.volume.is_object() && !former.is_managed();
         if has_files && !is_foreign {
             self.conflicts.push(format!("the files of {claim}"));
+            self.files_differ = true;
             if !self.replaces() {
                 return Ok(());
             }
@@ -194,7 +192,6 @@ impl<'a> Plan<'a> {
                 self.values.extend(self.replaces().then_some(value));
             }
         }
-        self.state_differs |= !changed_buckets.is_empty();
         self.conflicts.extend(changed_buckets);
         self.missing.extend(absent_accounts);
         Ok(())
@@ -210,7 +207,7 @@ impl<'a> Plan<'a> {
                 }
                 self.conflicts
                     .push(format!("image {name}, in every namespace that uses it"));
-                self.images_differ = true;
+                self.files_differ = true;
                 if !self.replaces() {
                     continue;
                 }
