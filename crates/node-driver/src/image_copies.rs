@@ -4,6 +4,7 @@
 //! The replicated list records which nodes have an image. A node fetches the contents from one of
 //! them and verifies the digest. It replaces a corrupt copy of its own in the same way.
 
+mod archives;
 mod error;
 pub(crate) mod notes;
 mod removal;
@@ -60,10 +61,13 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an import waits for the second copy.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the path in a data directory where `snapshot restore` leaves a container image for the
-/// node's Engine.
+/// The directory of the [`archives`], within a data directory.
+const ARCHIVES: &str = "restored-images";
+
+/// Returns the path in a data directory from which the node's Engine gets a container image that it
+/// lacks. An import and `snapshot restore` leave it there.
 pub(crate) fn restored_file(directory: &Path, checksum: &str) -> PathBuf {
-    directory.join("restored-images").join(format!(
+    directory.join(ARCHIVES).join(format!(
         "{}.tar",
         coracle_api::codec::percent::encode(checksum.replace(':', "-"), "-")
     ))
@@ -258,7 +262,12 @@ impl ImageReplicator {
         let _lock = self.nodes.lock(&call.name).await;
         let task = self.own_image(&call.name).maintain(&call);
         let requester = Requester::silent(&call.name);
-        self.run_task(&call.name, task, &requester).await
+        self.run_task(&call.name, task, &requester).await?;
+        // The image has changed, or has left the list.
+        if call.wake || listed_image(&self.link.replica.view(), &call.name).is_none() {
+            self.remove_unlisted_archives().await?;
+        }
+        Ok(())
     }
 
     /// Waits until no other import into a namespace holds this lock in this process.
@@ -485,6 +494,7 @@ impl ImageReplicator {
             let update = ReconcileImage::new(&name, own, Trigger::Import);
             self.run_reconcile(client, &name, update).await
         };
+        let archived = self.write_archive(&name).await;
         drop(lock);
         self.nodes.imported(&name);
         let node = own.clone();
@@ -523,6 +533,7 @@ impl ImageReplicator {
                     ImportWarning::NoOtherNode { node }
                 }
             });
+        let warning = warning.or(archived.err().map(ImportWarning::NoArchive));
         Ok((imported, warning))
     }
 

@@ -17,7 +17,7 @@ tests! {
 const DATABASE: &str = "coracle.test/database-with-volume:1";
 pub(super) const APPLY: &str = "apply -f compose.yaml --wait";
 
-pub(super) fn cluster_on(docker: &Docker) -> Cluster {
+pub(crate) fn cluster_on(docker: &Docker) -> Cluster {
     let arguments = ["--name", &docker.node, "--docker", docker.socket()];
     Cluster::with(&Options {
         arguments: &arguments,

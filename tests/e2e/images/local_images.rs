@@ -3,6 +3,7 @@
 
 use serde_json::json;
 
+use crate::docker::container_data::cluster_on;
 use crate::docker::containers::{container, create, event, logs, phase, pod, wait};
 use crate::harness::{Cluster, Docker, Options, eventually, unique};
 use crate::tests;
@@ -11,6 +12,7 @@ tests! {
     run_builds_a_dockerfile_and_rolls_out_a_rebuilt_image: [Docker],
     an_image_that_was_built_on_the_node_runs_by_its_name_alone: [Docker],
     a_docker_save_archive_can_be_imported: [Docker],
+    an_imported_image_survives_its_removal_from_the_engine: [Docker],
 }
 
 #[track_caller]
@@ -158,4 +160,33 @@ fn a_docker_save_archive_can_be_imported() {
         .coracle(&["image", "import", name, "damaged.tar"])
         .fails();
     assert!(reason.contains("cannot import damaged.tar: "), "{reason}");
+}
+
+fn an_imported_image_survives_its_removal_from_the_engine() {
+    let docker = Docker::new();
+    let cluster = cluster_on(&docker);
+    let image = Image::built(&docker);
+    let name = image.name.as_str();
+    let file = cluster.path("saved.tar").to_string_lossy().into_owned();
+    docker.run(&["save", "-o", &file, name]).ok();
+    docker.run(&["image", "rm", "-f", name]).ok();
+    cluster.coracle(&["image", "import", name, &file]).ok();
+    // A prune would also take the images of other tests.
+    docker.run(&["image", "rm", "-f", name]).ok();
+
+    let never = json!({"restartPolicy": "Never"});
+    let main = json!({"image": name, "command": null});
+    create(&cluster, &pod("nightly", "", &never, &main));
+    logs(&cluster, "nightly", |text| text == "built here\n");
+
+    cluster.delete("pod/nightly");
+    cluster.until_gone("pod/nightly");
+    cluster.coracle(&["image", "remove", name]).ok();
+    eventually("the archive goes with the image", || {
+        let archives = std::fs::read_dir(cluster.data_dir().join("restored-images"));
+        match archives.unwrap().count() {
+            0 => Ok(()),
+            count => Err(count),
+        }
+    });
 }

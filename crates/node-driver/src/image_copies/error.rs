@@ -34,6 +34,8 @@ pub enum ReplicationError {
     NoDocker,
     #[error("cannot access the node's note of a fetched image: {0}")]
     FetchNote(std::io::Error),
+    #[error("cannot access the node's archives of images: {0}")]
+    Archive(std::io::Error),
     #[error(transparent)]
     Api(#[from] Status),
     #[error(transparent)]
@@ -54,7 +56,7 @@ pub enum ReplicationError {
     Docker(#[from] coracle_runtime_docker::DockerError),
 }
 
-/// Why an image that was just imported would not survive the loss of its machine.
+/// Why an image that was just imported would not survive the loss of its machine, or a prune.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportWarning {
     #[error("only node {node} has the image, and the others do not know it yet: {error}")]
@@ -68,6 +70,8 @@ pub enum ImportWarning {
     CopyIsLate { node: String },
     #[error("only node {node} has the image so far: no other node that answers can run it")]
     NoOtherNode { node: String },
+    #[error("only Docker Engine has the image, so `docker system prune --all` would lose it: {0}")]
+    NoArchive(ReplicationError),
 }
 
 #[cfg(feature = "wasm")]

@@ -17,7 +17,7 @@ use super::{ImageReplicator, Node, Progress, ReplicationError, Requester, restor
 struct Fetch<'a> {
     version: ImageVersion,
     store: &'a dyn Store,
-    /// The archive that a restore left for this version.
+    /// The archive that an import or a restore left for this version.
     backup: Option<PathBuf>,
     _slot: Guard,
 }
@@ -138,9 +138,6 @@ impl<'a> Fetch<'a> {
             && !old_store.stores_containers()
         {
             old_store.remove(name).await?;
-        }
-        if let Some(Err(error)) = self.backup.as_ref().map(fs::remove_file) {
-            tracing::warn!(%error, "cannot remove the archive of a restored image");
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ fn reasons(failures: &[(ImageSource, DriverError)]) -> String {
 /// A source of an image's contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImageSource {
-    /// The archive that `snapshot restore` left in the node's data directory.
+    /// The archive that an import or `snapshot restore` left in the node's data directory.
     Backup,
     /// The store of the node with this name.
     Node(String),
@@ -55,7 +55,7 @@ pub enum ImageSource {
 impl fmt::Display for ImageSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Backup => f.write_str("the backup"),
+            Self::Backup => f.write_str("the archive in the data directory"),
             Self::Node(node) => write!(f, "node {node:?}"),
         }
     }
