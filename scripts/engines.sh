@@ -144,7 +144,7 @@ CMD ["/bin/httpd", "-f", "-p", "8080", "-h", "/www"]
 END
   cat >shop/compose.yaml <<END
 services:
-  db: {image: "$REGISTRY/store:1", volumes: [data:/data], stop_grace_period: 1s}
+  db: {image: "$REGISTRY/store:1", volumes: [data:/data], stop_grace_period: 0s}
   web: {build: ., ports: ["8080:8080"], stop_grace_period: 1s}
 volumes: {data: {}}
 END

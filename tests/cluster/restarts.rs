@@ -335,3 +335,31 @@ async fn a_rollout_is_over_only_when_its_service_lists_the_new_pods() {
     }
     cluster.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_still_reaches_a_service_by_its_name_while_the_cluster_shuts_down() {
+    let (has_connected, outcome) = watch::channel(false);
+    let worker = move |context: Context| {
+        let has_connected = has_connected.clone();
+        async move {
+            context.termination().await;
+            has_connected.send_replace(context.connect("web", 80).await.is_ok());
+        }
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = start_in(host().function("worker", worker), directory.path()).await;
+    let pods = "
+{apiVersion: v1, kind: Pod, spec: {containers: [{name: c, image: server}]}, metadata: {name: web,
+    labels: {app: web, app.kubernetes.io/part-of: shop, app.kubernetes.io/name: web}}}
+---
+{apiVersion: v1, kind: Pod, spec: {containers: [{name: c, image: worker}]}, metadata: {name: worker,
+    labels: {app.kubernetes.io/part-of: shop}, annotations: {coracle.dev/depends-on: web}}}";
+    for manifest in [SERVICE, pods] {
+        cluster.apply(manifest).await.unwrap();
+    }
+    for object in ["service/web", "pod/worker"] {
+        cluster.wait_for(object, "Ready", TIMEOUT).await.unwrap();
+    }
+    cluster.shutdown().await.unwrap();
+    assert!(*outcome.borrow());
+}

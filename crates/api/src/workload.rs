@@ -3,6 +3,7 @@
 pub mod cron;
 pub mod indexes;
 pub mod pod;
+pub mod shutdown;
 pub mod taint;
 
 use serde_json::Value;

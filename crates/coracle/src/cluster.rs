@@ -440,8 +440,8 @@ impl Cluster {
     /// Stops the nodes and the API server, and waits until everything is written. With a data
     /// directory, the next start resumes from the complete state.
     ///
-    /// With a data directory, the pods that have a claim are terminated first, so that they can
-    /// save their data. Each gets its grace period, up to 30 seconds.
+    /// The pods with data are terminated first, each with its whole grace period, and the others
+    /// then get up to ten seconds. Claims count as data only with a data directory.
     ///
     /// A node then removes its containers. If that takes more than 75 seconds, the shutdown logs a
     /// warning and continues.

@@ -20,7 +20,7 @@ use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Request, Response, Revision, Uid, WatchEvent};
 use coracle_base::{DelayQueue, Instant, Now, Rng};
 use coracle_node::fake::Script;
-use coracle_node::{Checkpoint, Heartbeat, Input, NodeAgent, Output, RequestId};
+use coracle_node::{Checkpoint, Heartbeat, Input, NodeAgent, Output, RequestId, ShutdownProgress};
 use coracle_runtime::{ContainerId, RuntimeCommand};
 use coracle_store::View;
 
@@ -249,6 +249,13 @@ impl NodeSet {
     pub fn has_stopped_pods(&self, node: &str) -> bool {
         let node = self.nodes.get(node);
         node.is_none_or(|node| node.agent.has_stopped_pods())
+    }
+
+    /// [`NodeAgent::shutdown_progress`] of a node.
+    pub fn shutdown_progress(&self, node: &str) -> ShutdownProgress {
+        let node = self.nodes.get(node);
+        node.map(|node| node.agent.shutdown_progress())
+            .unwrap_or_default()
     }
 
     /// [`NodeAgent::final_checkpoint`] of a node.

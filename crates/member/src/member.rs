@@ -78,8 +78,7 @@ const UNREAD_LOG_BYTES_MAX: usize = 1 << 20;
 
 /// How long a shutdown waits for a task.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
-/// How long a shutdown waits for the node. A busy Docker Engine removes containers slowly, and the
-/// systemd unit allows 90 seconds.
+/// How long a shutdown waits for the node. A busy Docker Engine removes containers slowly.
 const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 
 /// The state shared by all members in a process. Only the code that starts and stops members uses

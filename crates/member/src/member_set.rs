@@ -11,7 +11,7 @@ mod spin;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_api::typed::Pod;
@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 pub use self::connector::{Connector, TestListener};
 use coracle_member_handle::supervisor::MemberCommand;
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
-use coracle_node_driver::node::NodeMessage;
+use coracle_node_driver::node::{NodeMessage, ShutdownScope};
 use coracle_peers::presence;
 use coracle_server::http::HttpServer;
 use coracle_volume_driver::Unsaved;
@@ -57,6 +57,8 @@ pub struct MemberSet {
     /// The members' servers, for clients inside this process.
     pub servers: Arc<Servers>,
     spin: Arc<SpinDetector>,
+    /// What [`Self::shutdown`] could not save.
+    unsaved: OnceLock<Vec<Unsaved>>,
 }
 
 impl std::fmt::Debug for MemberSet {
@@ -90,6 +92,7 @@ impl MemberSet {
             dns_address: Mutex::default(),
             servers,
             spin,
+            unsaved: OnceLock::new(),
         })
     }
 
@@ -280,13 +283,28 @@ impl MemberSet {
         self.process.failure.get().map(String::as_str)
     }
 
-    /// Lets the pods save their data, and other machines take over.
+    /// Lets the pods exit while the members still serve them, and other machines take over.
     async fn prepare_shutdown(&self) -> Vec<Unsaved> {
-        // A cluster in memory has no other machines, and its claims end with it. One that has
-        // already stopped has failed, or has given the outcome to the client that stopped it.
-        if self.process.directory.is_none() || self.process.shutdown.is_cancelled() {
+        // A cluster that has already stopped has failed, or has given the outcome to the client
+        // that stopped it. The pods of a simulated one in memory leave nothing behind.
+        let is_in_memory = self.process.directory.is_none();
+        if self.process.shutdown.is_cancelled() || (is_in_memory && self.process.clock.is_virtual())
+        {
             return Vec::new();
         }
+        let nodes = &self.process.nodes;
+        let unsaved = if is_in_memory {
+            // It has no other machines, and its claims end with it.
+            let scope = ShutdownScope::DataOutsideCluster;
+            nodes.stop_pods_everywhere(scope).await
+        } else {
+            self.save_data().await
+        };
+        nodes.stop_pods_everywhere(ShutdownScope::All).await;
+        unsaved
+    }
+
+    async fn save_data(&self) -> Vec<Unsaved> {
         let single = self
             .running
             .read()
@@ -303,9 +321,10 @@ impl MemberSet {
     }
 
     /// Stops all members, and waits until their logs are written and their containers removed.
-    /// Returns what could not be saved, which is also logged.
+    /// Returns what could not be saved.
     pub async fn shutdown(&self) -> Vec<Unsaved> {
         let unsaved = self.prepare_shutdown().await;
+        self.unsaved.get_or_init(|| unsaved.clone());
         self.process.shutdown.cancel();
         let members = std::mem::take(&mut *self.running.write());
         let stopping = members
@@ -334,15 +353,16 @@ impl MemberSet {
         if let Some(failure) = self.failure() {
             return Err(Error::new(ErrorKind::Stopped, failure));
         }
-        let servers = self.process.members().filter_map(|id| self.servers.of(id));
-        let problems: Vec<String> = servers
-            .flat_map(|server| server.api.unsaved.get().cloned().unwrap_or_default())
-            .map(|unsaved| unsaved.to_string())
-            .collect();
-        // The claims of a cluster in memory are meant to end with it.
-        if self.process.directory.is_none() {
-            return Ok(());
-        }
+        let unsaved: Vec<Unsaved> = if self.process.directory.is_some() {
+            let servers = self.process.members().filter_map(|id| self.servers.of(id));
+            servers
+                .flat_map(|server| server.api.unsaved.get().cloned().unwrap_or_default())
+                .collect()
+        } else {
+            // What an earlier stop of one member has lost was in claims, which end with the cluster.
+            self.unsaved.get().cloned().unwrap_or_default()
+        };
+        let problems: Vec<String> = unsaved.iter().map(ToString::to_string).collect();
         check_saved(&problems)
     }
 

@@ -15,8 +15,9 @@ use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, has_state};
 use coracle_member_handle::lost_containers::{LostContainer, LostContainers};
 use coracle_member_handle::metrics::Metrics;
 use coracle_member_handle::replica::Replica;
+pub use coracle_node::ShutdownScope;
 use coracle_node::fake::Script;
-use coracle_node::{Input, NodeAgent, SHUTDOWN_GRACE_MAX};
+use coracle_node::{Input, NodeAgent, ShutdownProgress};
 use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_runtime::budget::Budgets;
@@ -26,6 +27,7 @@ use futures_util::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::image_copies::{ImageNodes, ImageReplicator, Progress, Requester};
@@ -55,8 +57,12 @@ pub use runtimes::Runtimes;
 pub use runtimes::SharedState;
 pub use store_faults::StoreFaults;
 
-/// How long a shutdown waits for pods beyond their grace period, in case a runtime hangs.
-const KILL_WAIT: Duration = Duration::from_secs(5);
+/// How often a shutdown asks a node whether its pods have exited.
+const STOP_POLL: Duration = Duration::from_millis(10);
+/// How long it waits for each answer. A node that a fault has paused gives none.
+const ANSWER_WAIT: Duration = Duration::from_secs(35);
+/// How often it logs which pod it is waiting for.
+const SLOW_EXIT: Duration = Duration::from_secs(15);
 
 /// Lets other parts of the process look up each node's runtime by node name.
 #[derive(Debug, Default)]
@@ -137,25 +143,49 @@ impl Nodes {
             .is_some_and(|queue| queue.send(message).is_ok())
     }
 
-    /// Terminates a node's pods that have a claim, and waits for them to exit. Call it before the
-    /// node's volumes stop, because many programs save their data only now.
-    pub async fn stop_pods(&self, node: &str) -> Option<Unsaved> {
-        let queue = self.loops.read().get(node).cloned()?;
-        let (waiter, stopped) = oneshot::channel();
-        // A loop that has ended drops the message, which ends the wait too.
-        let _ = queue.send(NodeMessage::StopPods(waiter));
-        let waiting = tokio::time::timeout(SHUTDOWN_GRACE_MAX + KILL_WAIT, stopped);
-        let node = node.to_owned();
-        waiting.await.is_err().then_some(Unsaved::OwnPods { node })
+    /// Terminates some of a node's pods, and waits for them to exit. Call it before the node's
+    /// volumes and network stop, because many programs save their data only now.
+    pub async fn stop_pods(&self, node: &str, scope: ShutdownScope) -> Vec<Unsaved> {
+        let Some(queue) = self.loops.read().get(node).cloned() else {
+            return Vec::new();
+        };
+        let mut log_at = Instant::now() + SLOW_EXIT;
+        loop {
+            let (reply, answer) = oneshot::channel();
+            let _ = queue.send(NodeMessage::StopPods(node.into(), scope, reply));
+            let ShutdownProgress { remaining, killed } = match timeout(ANSWER_WAIT, answer).await {
+                Ok(Ok(progress)) => progress,
+                // A loop that has ended drops the message.
+                Ok(Err(_)) => return Vec::new(),
+                Err(_) => return vec![Unsaved::OwnPods { node: node.into() }],
+            };
+            let Some(pod) = remaining.first() else {
+                let killed = killed.into_iter();
+                return killed.map(|pod| Unsaved::Killed { pod }).collect();
+            };
+            if Instant::now() >= log_at {
+                log_at += SLOW_EXIT;
+                let others = remaining.len() - 1;
+                let (namespace, name) = (&pod.namespace, &pod.name);
+                tracing::info!(target: "coracle::handover", others, "{node}: waiting for the pod {namespace}/{name} to exit");
+            }
+            tokio::time::sleep(STOP_POLL).await;
+        }
+    }
+
+    /// Like [`Self::stop_pods`], for all nodes of this process.
+    pub async fn stop_pods_everywhere(&self, scope: ShutdownScope) -> Vec<Unsaved> {
+        let nodes: Vec<String> = self.loops.read().keys().cloned().collect();
+        let stops = nodes.iter().map(|node| self.stop_pods(node, scope));
+        join_all(stops).await.concat()
     }
 
     /// Prepares an orderly stop of all members of this process: the pods save their data, and then
     /// the replicated volumes make it durable.
     pub async fn save_claims(&self) -> Vec<Unsaved> {
-        let nodes: Vec<String> = self.loops.read().keys().cloned().collect();
-        let late = join_all(nodes.iter().map(|node| self.stop_pods(node))).await;
-        let uncommitted = self.replicated.flush().await;
-        late.into_iter().flatten().chain(uncommitted).collect()
+        let mut unsaved = self.stop_pods_everywhere(ShutdownScope::Data).await;
+        unsaved.extend(self.replicated.flush().await);
+        unsaved
     }
 
     /// Removes a node and its routes.
@@ -210,8 +240,8 @@ pub enum NodeMessage {
     Join(Box<NewNode>),
     /// An input for the set.
     Input(NodeSetInput),
-    /// Begins the shutdown of the real nodes. The channel closes when their pods have exited.
-    StopPods(oneshot::Sender<()>),
+    /// Begins the shutdown of a real node's pods, unless it has begun, and asks for its progress.
+    StopPods(Arc<str>, ShutdownScope, oneshot::Sender<ShutdownProgress>),
 }
 
 impl NodeMessage {
@@ -248,8 +278,6 @@ pub struct NodeLoop {
     /// The real nodes that are waiting for a current view. Until then, each runs the pods from its
     /// checkpoint.
     unlisted: Vec<Arc<str>>,
-    /// The senders of [`NodeMessage::StopPods`] that are still waiting.
-    stop_waiters: Vec<oneshot::Sender<()>>,
     effects: Effects,
 }
 
@@ -316,7 +344,6 @@ impl NodeLoop {
                 messages,
                 address,
                 unlisted: Vec::new(),
-                stop_waiters: Vec::new(),
                 effects,
             },
             sender,
@@ -328,7 +355,6 @@ impl NodeLoop {
         self.work().await;
         // Nobody must wait for an answer during the cleanup.
         drop(self.messages);
-        drop(self.stop_waiters);
         let now = self.effects.api.replica().now();
         for (
             name,
@@ -376,18 +402,16 @@ impl NodeLoop {
             if self.set.wants_view() {
                 self.follow();
             }
-            if !self.stop_waiters.is_empty() && self.has_stopped_pods() {
-                self.stop_waiters.clear();
-            }
             tokio::select! {
                 biased;
                 () = replica.shutdown.cancelled() => return None,
                 messages = self.messages.recv() => match messages? {
                     NodeMessage::Join(joining) => self.join(*joining),
                     NodeMessage::Input(input) => self.step(input),
-                    NodeMessage::StopPods(waiter) => {
-                        self.stop_waiters.push(waiter);
-                        self.notify_real_nodes(|| Input::Shutdown);
+                    NodeMessage::StopPods(node, scope, reply) => {
+                        self.step(NodeSetInput::Agent(Arc::clone(&node), Input::Shutdown(scope)));
+                        // The caller may have given up.
+                        let _ = reply.send(self.set.shutdown_progress(&node));
                     }
                 },
                 changed = leads.changed() => changed.ok().map(|()| self.follow())?,
@@ -403,11 +427,6 @@ impl NodeLoop {
                 () = replica.clock.wake_at(self.set.next_wakeup()) => self.step(NodeSetInput::Tick),
             }
         }
-    }
-
-    fn has_stopped_pods(&self) -> bool {
-        let mut nodes = self.effects.real.keys();
-        nodes.all(|node| self.set.has_stopped_pods(node))
     }
 
     /// Feeds the set the state that the control loop has published.

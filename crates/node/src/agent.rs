@@ -6,6 +6,7 @@
 mod eviction;
 mod pods;
 mod restarts;
+pub(crate) mod shutdown;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -171,9 +172,14 @@ impl NodeAgent {
     }
 
     /// Returns whether the pods that [`Input::Shutdown`] terminates have exited. Those that take
-    /// longer than [`crate::SHUTDOWN_GRACE_MAX`] are killed.
+    /// longer than their grace period are killed.
     pub fn has_stopped_pods(&self) -> bool {
-        self.pods.have_shut_down()
+        self.pods.shutdown.is_done()
+    }
+
+    /// Returns which of those pods remain, and which have lost their chance to save.
+    pub fn shutdown_progress(&self) -> shutdown::ShutdownProgress {
+        self.pods.shutdown.progress()
     }
 
     /// Returns the checkpoint for a graceful shutdown, once the agent has adopted its pods. The
@@ -323,7 +329,7 @@ impl NodeAgent {
             Input::CheckpointSaved(result) => self.checkpoint_saved(now, &result, out),
             Input::Response(id, response) => self.handle_response(now, id, &response, out),
             Input::AnnounceStop => self.node.announce_stop(),
-            Input::Shutdown => self.pods.shut_down(&mut context),
+            Input::Shutdown(scope) => self.pods.shut_down(scope, &context),
             Input::Tick => {}
         }
     }

@@ -7,7 +7,7 @@ use coracle_api::{GroupResource, Response, Uid, WatchEvent};
 use coracle_runtime::{Resolver, RuntimeEvent};
 use serde::{Deserialize, Serialize};
 
-use crate::{CheckpointError, Measurements};
+use crate::{CheckpointError, Measurements, ShutdownScope};
 
 /// Matches a response to one of the agent's requests. An agent never reuses an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -66,10 +66,10 @@ pub enum Input {
     /// The node stops soon, while others keep running. The agent says so in the Node's status, so
     /// that the cluster moves its pods.
     AnnounceStop,
-    /// The node is about to stop. The agent terminates the pods that have a claim, so that they can
-    /// save their data, and admits no more pods. Keep stepping it, and keep the volumes available,
-    /// until [`crate::NodeAgent::has_stopped_pods`].
-    Shutdown,
+    /// The node is about to stop. The agent terminates the pods of this scope, and admits no more
+    /// pods. Keep stepping it, and keep the volumes and the network available, until
+    /// [`crate::NodeAgent::has_stopped_pods`]. Send a scope with data before [`ShutdownScope::All`].
+    Shutdown(ShutdownScope),
     /// Time has passed. Send this at [`crate::NodeAgent::next_wakeup`], and once right after
     /// creating the agent.
     Tick,

@@ -30,6 +30,7 @@ mod status;
 mod volume;
 
 pub use agent::NodeAgent;
+pub use agent::shutdown::{ShutdownProgress, ShutdownScope};
 pub use checkpoint::{
     Checkpoint, CheckpointError, ContainerCheckpoint, ObjectCheckpoint, PodCheckpoint,
 };
@@ -39,7 +40,6 @@ pub use eviction::pressure::{
 };
 pub use input::{Input, RequestId};
 pub use output::{Heartbeat, Output};
-pub use pod_worker::shutdown::SHUTDOWN_GRACE_MAX;
 pub use pod_worker::tokens::TokenCheckpoint;
 pub use reasons::exit_reason;
 pub use restart::Termination;

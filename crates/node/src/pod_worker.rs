@@ -4,11 +4,12 @@
 //! The agent passes inputs to the worker and then advances it. Advancing does all the work that is
 //! possible, so a lost or repeated wakeup is harmless.
 
+mod predecessor;
 mod report;
 mod resize;
 mod restart_all;
 mod setup;
-pub(crate) mod shutdown;
+mod shutdown;
 pub(crate) mod tokens;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use coracle_api::annotations::outgoing::{KEY_VALUE_SCOPE, KEY_VALUE_SERVER};
 use coracle_api::events::EventType;
+use coracle_api::storage::data::Source;
 use coracle_api::typed::{Pod, seconds};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::{Collect as _, Instant, Timestamp};
@@ -96,6 +98,10 @@ pub(crate) struct PodWorker {
     containers: Vec<Container>,
     /// The objects that the pod reads.
     references: Box<[ObjectKey]>,
+    /// The claims and the paths to which the pod writes.
+    written: Box<[Source]>,
+    /// Whether another pod is still exiting on one of those, so that no container may start.
+    has_predecessor: bool,
     /// Whether the pod has disk limits that its runtime is not known to enforce.
     has_storage_limits: bool,
     /// Whether an Event has reported that some of the pod's files cannot be measured.
@@ -113,6 +119,8 @@ pub(crate) struct PodWorker {
     gone: bool,
     /// The pod as it was before the node's shutdown terminated it.
     before_shutdown: Option<Box<PodCheckpoint>>,
+    /// Whether a container has exited because the node killed it.
+    was_killed: bool,
     report: Report,
 }
 
@@ -154,6 +162,8 @@ impl PodWorker {
             tokens: Tokens::default(),
             containers,
             references: volume::references(&pod).into_iter().collect(),
+            written: predecessor::written_by(&pod),
+            has_predecessor: false,
             has_storage_limits: storage::has_limits(&pod),
             has_unmeasured_files: false,
             has_readiness_gates: !pod.spec().readiness_gates().is_empty(),
@@ -164,6 +174,7 @@ impl PodWorker {
             deleting: false,
             gone: false,
             before_shutdown: None,
+            was_killed: false,
             report: Report::new(status),
             pod: Arc::clone(&pod),
         };
@@ -901,7 +912,9 @@ impl PodWorker {
     pub(crate) fn exited(&mut self, id: &ContainerId, exit: Exit, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
+            let was_killed = container.is_being_killed();
             container.exited(&pod, id, exit, context);
+            self.was_killed |= was_killed;
         }
     }
 

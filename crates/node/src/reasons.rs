@@ -75,6 +75,8 @@ pub(crate) const STARTING: &str = "Starting";
 pub(crate) const STILL_RUNNING: &str = "StillRunning";
 pub(crate) const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 pub(crate) const UNHEALTHY: &str = "Unhealthy";
+/// Specific to Coracle: the kubelet starts a pod while another is exiting on the same volume.
+pub(crate) const WAITING_FOR_EXIT: &str = "WaitingForExit";
 
 /// Returns the reason that a container's status gives for an exit.
 pub fn exit_reason(exit: &Exit) -> String {

@@ -347,7 +347,7 @@ routes! {
     }
     /// Lets this member's pods save. The member that shuts the cluster down sends this.
     ///
-    /// The process then stops on a request to shut down, or after a minute.
+    /// The process then stops on a request to shut down, or after 35 minutes.
     SaveClaims: POST "/shutdown/save" ((), NoBody) -> Json<StopReport> {
         consistency: Consistency::Local,
         is_served_by_workers: true,

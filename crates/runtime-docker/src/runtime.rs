@@ -212,7 +212,7 @@ impl DockerRuntime {
     }
 
     /// Stops and removes all of the node's containers, along with its volumes and its bridge.
-    /// Containers get three seconds to exit.
+    /// A container is still running only after a failure or a drop, and gets three seconds to exit.
     async fn remove_everything(&self) {
         self.shared.owner.end();
         let Ok(docker) = self.shared.engine.client() else {

@@ -24,7 +24,7 @@ use coracle_network::DataPlane;
 use coracle_network::traffic::ServiceTraffic;
 use coracle_node_driver::image_copies::ImageReplicator;
 use coracle_node_driver::key_values::KeyValues;
-use coracle_node_driver::node::{MemberApi, Nodes};
+use coracle_node_driver::node::{MemberApi, Nodes, ShutdownScope};
 use coracle_node_driver::volumes::Volumes;
 use coracle_peers::Peers;
 use coracle_peers::transfer::Link;
@@ -154,10 +154,19 @@ impl ApiServer {
             self.warn_if_majority_ends();
             // This comes first, so that one leader sees the handover through.
             self.replica.hand_over().await;
-            // The clients of the shared address must finish before pods with claims stop.
+            // The clients of the shared address must finish before pods with data stop.
             self.hand_over_address().await;
-            // Saving does not wait for the moves, because a service manager may lose patience.
-            let ((), unsaved) = join(self.move_pods(), self.release_claims()).await;
+            let node = &self.data_plane.node;
+            let must_move_first = Handover::must_move_first(node, &self.replica.local_view());
+            let unsaved = if must_move_first {
+                self.move_pods().await;
+                self.release_claims().await
+            } else {
+                // Saving begins at once, because the machine may be about to switch off.
+                join(self.move_pods(), self.release_claims()).await.1
+            };
+            // This repeats the killed pods with data, and adds none.
+            self.nodes.stop_pods(node, ShutdownScope::All).await;
             if let Some(host) = self.volume_host() {
                 host.hand_over().await;
             }
@@ -167,7 +176,7 @@ impl ApiServer {
         }))
     }
 
-    /// Announces the stop, and waits for a limited time until the pods without claims have moved.
+    /// Announces the stop, and waits for a limited time until the pods without data have moved.
     async fn move_pods(&self) {
         let node = &self.data_plane.node;
         let started = tokio::time::Instant::now();
@@ -226,13 +235,15 @@ impl ApiServer {
 
     /// Lets the pods that need this member save their data, and gives up the volumes that it writes.
     async fn release_claims(&self) -> Vec<Unsaved> {
-        let own_pods = self.nodes.stop_pods(&self.data_plane.node);
+        let own_pods = self
+            .nodes
+            .stop_pods(&self.data_plane.node, ShutdownScope::Data);
         let Some(host) = self.volume_host() else {
-            return Vec::from_iter(own_pods.await);
+            return own_pods.await;
         };
         let own = async {
-            let late = own_pods.await;
-            late.into_iter().chain(host.stop_writing().await)
+            let killed = own_pods.await;
+            killed.into_iter().chain(host.stop_writing().await)
         };
         let others = host.wait_for_dependents(&self.replica, &self.nodes.replicated);
         let (own, of_others) = join(own, others).await;

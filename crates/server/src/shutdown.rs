@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use coracle_api::workload::shutdown::{REMAINING_PODS_TIME_MAX, STOP_TIME_MAX};
 use coracle_api::{Status, UserInfo};
 use coracle_engine::MemberRecord;
 use coracle_member_handle::supervisor::Supervisor;
+use coracle_node_driver::node::ShutdownScope;
 use coracle_os::task::spawn;
 use coracle_peers::Network;
 use coracle_raft::MemberId;
@@ -27,10 +29,10 @@ use crate::api_server::ApiServer;
 
 /// How long a prepared process waits for its client's second request.
 const CLIENT_WAIT: Duration = Duration::from_secs(5);
-/// How long another member may take to prepare its stop.
-pub(crate) const PREPARE_WAIT: Duration = Duration::from_mins(1);
-/// How long a prepared member may keep responding.
-const EXIT_WAIT: Duration = Duration::from_secs(15);
+/// How often a member that is preparing its stop must show that it is still running.
+const SILENCE_WAIT: Duration = Duration::from_mins(1);
+/// How long a prepared member may keep responding. It still has to terminate its remaining pods.
+const EXIT_WAIT: Duration = REMAINING_PODS_TIME_MAX.saturating_add(Duration::from_secs(25));
 const EXIT_POLL: Duration = Duration::from_millis(50);
 
 /// Why a step of another member's stop has failed.
@@ -60,8 +62,15 @@ impl Stop {
     pub(crate) fn begin(self) {
         spawn(async move {
             self.prepare_process().await;
-            self.supervisor.stop_process();
+            self.finish().await;
         });
+    }
+
+    /// Stops a prepared process. Its last pods exit first, while they still have their network.
+    async fn finish(&self) {
+        let nodes = &self.api.nodes;
+        nodes.stop_pods_everywhere(ShutdownScope::All).await;
+        self.supervisor.stop_process();
     }
 
     /// Handles [`PrepareShutdown`].
@@ -72,7 +81,7 @@ impl Stop {
 
     /// Handles [`SaveClaims`]. The member keeps voting for as long as the others may take to save.
     pub(crate) async fn save(&self) -> Result<StopReport, Status> {
-        self.then_stop(|stop| Box::pin(stop.save_own()), PREPARE_WAIT)
+        self.then_stop(|stop| Box::pin(stop.save_own()), STOP_TIME_MAX)
             .await
     }
 
@@ -126,7 +135,7 @@ impl Stop {
             // The client may have gone away.
             let _ = reply.send(report);
             let _ = timeout(wait, stop.supervisor.process.cancelled()).await;
-            stop.supervisor.stop_process();
+            stop.finish().await;
         });
         report
             .await
@@ -143,8 +152,8 @@ impl Stop {
 
     async fn save_own(&self) -> Vec<String> {
         if self.is_in_memory {
-            // Nothing that the pods save would remain.
-            return Vec::new();
+            let scope = ShutdownScope::DataOutsideCluster;
+            return messages(&self.api.nodes.stop_pods_everywhere(scope).await);
         }
         messages(&self.api.save_claims().await)
     }
@@ -218,11 +227,24 @@ impl Stop {
             }
             Ok(report)
         };
-        Box::pin(async {
-            timeout(PREPARE_WAIT, exchange)
-                .await
-                .unwrap_or(Err(PeerError::Silent))
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                outcome = exchange => outcome,
+                _ = timeout(STOP_TIME_MAX, self.until_silent(peer)) => Err(PeerError::Silent),
+            }
         })
+    }
+
+    /// Returns when a member has stopped responding. Its pods may take long to save, so the time
+    /// that a call takes does not show that.
+    async fn until_silent(&self, peer: MemberId) {
+        loop {
+            sleep(SILENCE_WAIT).await;
+            if self.api.peers.report(peer).await.is_none() {
+                return;
+            }
+        }
     }
 }
 

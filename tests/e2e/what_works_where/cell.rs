@@ -148,7 +148,10 @@ impl<'a> Cell<'a> {
     }
 
     fn add_program(&self, pod: &mut Value) {
-        pod["terminationGracePeriodSeconds"] = 1.into();
+        // A busy Engine may need more than a second to deliver a signal and report the exit.
+        if self.host.column != Column::Container {
+            pod["terminationGracePeriodSeconds"] = 1.into();
+        }
         if self.host.column == Column::Worker {
             pod["nodeSelector"] = json!({"kubernetes.io/hostname": WORKER});
         }

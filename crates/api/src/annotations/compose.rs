@@ -5,6 +5,17 @@ use std::path::{Component, Path};
 
 use serde::{Deserialize, Serialize};
 
+use crate::typed::Pod;
+
+/// The label that names an object's project.
+pub const PROJECT_LABEL: &str = "app.kubernetes.io/part-of";
+/// The label that names an object's service.
+pub const SERVICE_LABEL: &str = "app.kubernetes.io/name";
+/// The pod annotation with the services of its project that it depends on, directly or through
+/// others, separated by commas. They stop after it.
+pub const DEPENDS_ON: &str = "coracle.dev/depends-on";
+/// The Deployment annotation with the UID of the last pod whose success has scaled it to zero.
+pub const FINISHED_POD: &str = "coracle.dev/finished-pod";
 /// The pod annotation with the [`ContainerOptions`], as JSON.
 pub const CONTAINER_OPTIONS: &str = "coracle.dev/container-options";
 /// The Service annotation with the names that lead the Compose pods of its namespace to it. They
@@ -12,6 +23,42 @@ pub const CONTAINER_OPTIONS: &str = "coracle.dev/container-options";
 pub const HOST_NAMES: &str = "coracle.dev/host-names";
 /// The `appProtocol` of a Service port that stands for all ports that the Service does not list.
 pub const ALL_PORTS: &str = "coracle.dev/all-ports";
+
+/// The most names that are read from [`DEPENDS_ON`], because a node keeps them during its stop.
+const DEPENDENCIES_MAX: usize = 256;
+
+/// Identifies a Compose service within the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServiceName {
+    namespace: String,
+    project: String,
+    name: String,
+}
+
+impl ServiceName {
+    /// Returns the service of a pod or a pod template, if it has the labels of one.
+    pub fn of(pod: Pod<'_>) -> Option<Self> {
+        Self::beside(pod, pod.metadata().labels().get(SERVICE_LABEL)?)
+    }
+
+    /// Returns the services that must outlast a pod, from its [`DEPENDS_ON`].
+    pub fn dependencies_of(pod: Pod<'_>) -> Vec<Self> {
+        let list = pod.metadata().annotations().get(DEPENDS_ON);
+        let names = list.unwrap_or_default().split_terminator(',');
+        let services = names.map_while(|name| Self::beside(pod, name));
+        services.take(DEPENDENCIES_MAX).collect()
+    }
+
+    /// Returns the service of this name in a pod's project.
+    fn beside(pod: Pod<'_>, name: &str) -> Option<Self> {
+        let project = pod.metadata().labels().get(PROJECT_LABEL)?;
+        Some(Self {
+            namespace: pod.metadata().namespace().to_owned(),
+            project: project.to_owned(),
+            name: name.to_owned(),
+        })
+    }
+}
 
 /// Settings for all Linux containers of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

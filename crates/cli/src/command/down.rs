@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use coracle_api::typed::Node;
 use coracle_api::well_known::PODS_MOVED;
+use coracle_api::workload::shutdown::STOP_TIME_MAX;
 use coracle_disk::DirectoryRecord;
 use coracle_routes::table::{GetStopRisks, PrepareClusterShutdown, PrepareShutdown, Shutdown};
 use coracle_routes::types::{StopReport, StopRiskParameters};
@@ -25,10 +26,8 @@ use crate::{full_disk, server_file};
 use resolve::Target;
 pub(super) use resolve::command;
 
-/// How long the member may take to close its API. That includes its pods' grace period.
+/// How long a prepared member may take to close its API. Its pods without data exit in that time.
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);
-/// How long it may take to prepare its stop. Its own time limits add up to less.
-const PREPARE_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long it may take to say which workloads its stop would end.
 const RISKS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after the progress could not be read.
@@ -215,7 +214,7 @@ async fn prepare(connection: &Connection, scope: Scope) -> Result<Vec<String>> {
         let response = connection.call_unchecked(PrepareShutdown, &(), &()).await?;
         report_of(response)
     };
-    let report = tokio::time::timeout(PREPARE_TIMEOUT, with_progress(connection, preparing))
+    let report = tokio::time::timeout(STOP_TIME_MAX, with_progress(connection, preparing))
         .await
         .context("the member has not said whether its pods have saved their data")??;
     Ok(report.problems)
@@ -229,11 +228,18 @@ pub(super) async fn with_progress(
     let report = tokio::select! {
         report = stopping => report?,
         never = show_moves(connection) => match never {},
+        never = explain_slow_stop() => match never {},
     };
     for warning in &report.warnings {
         note(&format!("warning: {warning}"));
     }
     Ok(report)
+}
+
+async fn explain_slow_stop() -> Infallible {
+    tokio::time::sleep(server_file::SLOW_STOP).await;
+    note("Still stopping. A pod with data has its whole grace period to save it.");
+    std::future::pending().await
 }
 
 async fn show_moves(connection: &Connection) -> Infallible {

@@ -34,6 +34,9 @@ use windows::Manager;
 /// How many times a new service is polled.
 const POLLS_MAX: u32 = 240;
 const INTERVAL: Duration = Duration::from_millis(250);
+/// How long the service manager may take to start the process.
+#[cfg(not(target_os = "linux"))]
+const START_WAIT: Duration = Duration::from_mins(2);
 
 pub(crate) async fn run(service: Service) -> Result<()> {
     let manager = Manager::own();
@@ -167,8 +170,9 @@ fn remove_unit(path: &Path) -> Result<()> {
 
 /// Waits for the service manager to finish a step. Not needed on Linux, where `systemctl` blocks.
 #[cfg(not(target_os = "linux"))]
-fn until(step: &str, is_done: impl Fn() -> Result<bool>) -> Result<()> {
-    for _ in 0..2 * POLLS_MAX {
+fn until(step: &str, limit: Duration, is_done: impl Fn() -> Result<bool>) -> Result<()> {
+    let started = std::time::Instant::now();
+    while started.elapsed() < limit {
         if is_done()? {
             return Ok(());
         }

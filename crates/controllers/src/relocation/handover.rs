@@ -34,7 +34,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const SLOWDOWN: u32 = 10;
 /// The longest grace period of a pod that leaves. It must be gone before its node is, or a
 /// StatefulSet could not replace it.
-const GRACE_SECONDS_MAX: i64 = 10;
+const GRACE_SECONDS_MAX: i64 = coracle_api::workload::shutdown::GRACE_WITHOUT_DATA_MAX
+    .as_secs()
+    .cast_signed();
 /// The most workloads that a message names.
 const NAMES_MAX: usize = 5;
 

@@ -10,18 +10,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_api::Object;
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{claim_attribute, claim_of, claims_of};
-use coracle_api::typed::Pod;
+use coracle_api::typed::{Pod, seconds};
+use coracle_api::workload::shutdown::SHUTDOWN_GRACE_MAX;
+use coracle_api::{Object, ObjectKey};
+use coracle_runtime::Exit;
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
 use coracle_volume::placement::{CopyState, Pause};
 
 /// How long a member waits for its own report, if the volume seems not to need it.
 const REPORT_WAIT: Duration = Duration::from_secs(5);
-/// How long it waits for pods on other nodes: their longest grace period, and time to commit.
+/// How long it waits for a volume's pods on another node, unless their grace period needs more.
 pub const SAVE_WAIT: Duration = Duration::from_secs(40);
+/// How long it waits beyond that grace period, for the pods' last changes to commit.
+const COMMIT_WAIT: Duration = Duration::from_secs(10);
 
 /// A volume whose pods on another node may need the stopping member's vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +37,10 @@ pub struct Dependent {
     /// The node of the pods.
     pub writer: String,
     pub awaited: Awaited,
+    /// The pods that are saving, with [`Awaited::Pods`].
+    pub saving: Vec<ObjectKey>,
+    /// How long after its announcement the member gives up on this volume.
+    pub wait_max: Duration,
 }
 
 /// What a [`Dependent`] makes the member wait for.
@@ -57,7 +65,7 @@ pub struct StoppingNode<'a> {
 }
 
 impl StoppingNode<'_> {
-    /// Returns the volumes that keep the node from stopping, for at most [`SAVE_WAIT`].
+    /// Returns the volumes that keep the node from stopping, each for a limited time.
     pub fn dependents(&self, view: &View) -> Vec<Dependent> {
         let volumes = view.list(&PERSISTENT_VOLUMES, None);
         volumes.filter_map(|it| self.dependent(view, it)).collect()
@@ -72,16 +80,23 @@ impl StoppingNode<'_> {
             return None;
         }
         let claim = claim_of(object)?;
-        let mut pods = view
+        let pods: Vec<&Object> = view
             .indexed(&PODS, "spec.nodeName", &writer)
             .filter(|pod| claims_of(pod).any(|key| key == claim))
-            .peekable();
+            .map(AsRef::as_ref)
+            .collect();
         // A database has no pods, and has committed everything that it acknowledged.
-        pods.peek()?;
+        let longest_grace = pods.iter().map(|pod| grace_of(pod)).max()?;
         let own = volume.reports.get_mut(self.name)?;
         let is_reported = std::mem::replace(&mut own.stops_soon, true);
-        let awaited = match volume.pause(&self.unreachable) {
-            Some(Pause::Imminent) if pods.any(|pod| is_running(pod)) => Awaited::Pods,
+        let pause = volume.pause(&self.unreachable);
+        let saving: Vec<ObjectKey> = pods
+            .iter()
+            .filter(|pod| pause == Some(Pause::Imminent) && is_running(pod))
+            .map(|pod| pod.key().clone())
+            .collect();
+        let awaited = match pause {
+            _ if !saving.is_empty() => Awaited::Pods,
             None | Some(Pause::Imminent) if !is_reported && self.waited < REPORT_WAIT => {
                 Awaited::Report
             }
@@ -93,8 +108,34 @@ impl StoppingNode<'_> {
             claim: claim_attribute(&claim),
             writer,
             awaited,
+            saving,
+            wait_max: SAVE_WAIT.max(longest_grace + COMMIT_WAIT),
         })
     }
+}
+
+/// Whether a pod that was [saving](Dependent::saving) has been killed before it had finished.
+pub fn was_killed(view: &View, key: &ObjectKey) -> bool {
+    // With a grace period of zero, the owner has asked for the kill.
+    let Some(pod) = view.object(key).filter(|pod| !grace_of(pod).is_zero()) else {
+        return false;
+    };
+    let pod = pod.value(None);
+    let mut statuses = Pod(&pod).status().init_and_main_statuses();
+    statuses.any(|status| {
+        let state = if status.state().waiting().exists() {
+            status.last_state()
+        } else {
+            status.state()
+        };
+        state.terminated().exit_code() == i64::from(Exit::KILLED)
+    })
+}
+
+fn grace_of(pod: &Object) -> Duration {
+    let pod = pod.value(None);
+    let grace = Pod(&pod).spec().termination_grace_period_seconds();
+    seconds(grace.unwrap_or_default()).min(SHUTDOWN_GRACE_MAX)
 }
 
 fn is_running(pod: &Object) -> bool {

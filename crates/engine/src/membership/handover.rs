@@ -7,15 +7,16 @@
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
+use coracle_api::annotations::compose::{PROJECT_LABEL, ServiceName};
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::typed::Node;
+use coracle_api::typed::{Node, Pod};
 use coracle_api::well_known::PODS_MOVED;
 use coracle_store::View;
 use serde_json::Value;
 
 use crate::{MemberRecord, Wants};
 
-/// How long a member waits for its pods to move. Those with claims save during the same time.
+/// How long a member waits for its pods to move. Those with data usually save meanwhile.
 pub const MOVE_WAIT: Duration = Duration::from_secs(30);
 /// How long it waits for the leader's first report. A leader of an earlier version sends none.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -86,6 +87,16 @@ impl Handover<'_> {
             }
             _ => HandoverStep::Wait(message),
         }
+    }
+
+    /// Whether the pods with data must keep running until the others have moved. A Compose service
+    /// stops after those that depend on it, and these serve until their replacements are available.
+    pub fn must_move_first(node: &str, view: &View) -> bool {
+        let mut pods = view.indexed(&PODS, "spec.nodeName", node);
+        pods.any(|pod| {
+            pod.metadata().labels.contains_key(PROJECT_LABEL)
+                && !ServiceName::dependencies_of(Pod(&pod.value(None))).is_empty()
+        })
     }
 
     fn runs_replicas(&self, view: &View) -> bool {

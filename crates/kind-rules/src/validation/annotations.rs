@@ -59,11 +59,14 @@ fn kind_of(name: &str) -> Option<&'static str> {
         | calls::TIMEOUT
         | core_dump::CORE_DUMP
         | initialize::INITIALIZE
+        | annotations::compose::DEPENDS_ON
         | annotations::EXIT_CODE
         | annotations::PLUGIN_GRANTS
         | annotations::PLUGIN_INITIALIZED => Some(POD),
         _ if annotations::immutable().any(|known| known == name) => Some(POD),
-        scale_to_zero::ANNOTATION | scale_to_zero::STOPPED_REPLICAS => Some("Deployment"),
+        scale_to_zero::ANNOTATION
+        | scale_to_zero::STOPPED_REPLICAS
+        | annotations::compose::FINISHED_POD => Some("Deployment"),
         annotations::compose::HOST_NAMES => Some("Service"),
         IMAGE_QUOTA_ANNOTATION => Some("Namespace"),
         ingress::SHARED_HOSTS => Some("IngressClass"),

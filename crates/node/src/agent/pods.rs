@@ -12,6 +12,7 @@ use coracle_base::{Collect as _, DelayQueue, Instant, Now, OrderBy as _};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
 
 use super::restarts::Restarts;
+use super::shutdown::{Shutdown, ShutdownScope};
 use crate::context::{Context, Shared};
 use crate::pod_worker::PodWorker;
 use crate::spec::pod_spec::PodView;
@@ -60,8 +61,9 @@ pub(super) struct Pods {
     seen_objects: BTreeSet<ObjectKey>,
     /// Leftover pods that must be removed before the node becomes Ready.
     leftovers: BTreeSet<Uid>,
-    /// The pods that the node's shutdown waits for, once it has begun.
-    shutdown: Option<Vec<Uid>>,
+    /// For each pod that waits for a predecessor, that predecessor.
+    predecessors: BTreeMap<Uid, Uid>,
+    pub(super) shutdown: Shutdown,
 }
 
 /// The pods that read each object, so that a change to one visits no other pod.
@@ -140,7 +142,8 @@ impl Pods {
             seen: BTreeSet::new(),
             seen_objects: BTreeSet::new(),
             leftovers: BTreeSet::new(),
-            shutdown: None,
+            predecessors: BTreeMap::new(),
+            shutdown: Shutdown::new(),
         }
     }
 
@@ -190,26 +193,9 @@ impl Pods {
             && self.workers.values().all(|worker| is_safe(worker))
     }
 
-    /// Terminates the pods that have a claim. The others have nowhere to save anything, and serve
-    /// until the node stops.
-    pub(super) fn shut_down(&mut self, context: &mut Context<'_>) {
-        let mut awaited = Vec::new();
-        for (uid, worker) in &mut self.workers {
-            if worker.has_claim() {
-                worker.shut_down(context);
-                self.touched.insert(uid.clone());
-                awaited.push(uid.clone());
-            }
-        }
-        self.shutdown = Some(awaited);
-    }
-
-    /// Returns whether a shutdown has begun, and the pods that it terminates have exited.
-    pub(super) fn have_shut_down(&self) -> bool {
-        self.shutdown.as_ref().is_some_and(|awaited| {
-            let mut workers = awaited.iter().filter_map(|uid| self.workers.get(uid));
-            !workers.any(|worker| worker.has_running_container())
-        })
+    /// Adds the pods of a scope to the node's shutdown. The next advance terminates them.
+    pub(super) fn shut_down(&mut self, scope: ShutdownScope, context: &Context<'_>) {
+        self.shutdown.widen(scope, &self.workers, context);
     }
 
     /// Marks every pod to be advanced.
@@ -268,13 +254,19 @@ impl Pods {
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         let has_backlog = !self.touched.waiting.is_empty() || self.restarts.due().is_some();
         let backlog = has_backlog.then_some(self.now);
-        let may_admit = self.existing.is_some() && self.shutdown.is_none();
+        let may_admit = self.existing.is_some() && !self.shutdown.has_begun();
         let offline = (may_admit && !self.saved.is_empty()).then_some(self.offline_at);
         let started = self.is_starting().then_some(self.offline_at);
-        [self.timers.next(), backlog, offline, started]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.timers.next(),
+            backlog,
+            offline,
+            started,
+            self.shutdown.next_wakeup(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Handles a watch event for a pod.
@@ -424,7 +416,7 @@ impl Pods {
         let Some(existing) = &self.existing else {
             return;
         };
-        if self.shutdown.is_some() {
+        if self.shutdown.has_begun() {
             // A pod that was bound at the last moment must be able to leave, and starts nothing.
             let is_deleted = |uid: &Uid, pod: &mut Arc<PodView>| {
                 pod.object.is_terminating() && self.saved.iter().all(|saved| saved.uid != *uid)
@@ -715,6 +707,10 @@ impl Pods {
         self.now = context.now.mono;
         self.retry_resizes(context);
         self.admit(context);
+        for uid in self.shutdown.advance(&mut self.workers, context) {
+            self.touched.insert(uid);
+        }
+        self.release_successors();
         while let Some(uid) = self.timers.pop(context.now.mono) {
             self.touched.insert(uid);
         }
@@ -731,6 +727,7 @@ impl Pods {
                 self.try_resize(uid.clone(), context);
             }
             self.touched.to_recount.insert(uid.clone());
+            self.hold_for_predecessor(&uid, context);
             let Some(worker) = self.workers.get_mut(&uid) else {
                 continue;
             };
@@ -755,6 +752,32 @@ impl Pods {
             }
             rest(worker, &mut self.ledger);
         }
+    }
+
+    /// Decides whether a pod must wait for another one that is exiting on the same files.
+    fn hold_for_predecessor(&mut self, uid: &Uid, context: &mut Context<'_>) {
+        let others = self.workers.values().map(Box::as_ref);
+        let worker = self.workers.get(uid);
+        let predecessor = worker.and_then(|worker| worker.find_predecessor(others));
+        if let Some(worker) = self.workers.get_mut(uid) {
+            worker.wait_for(predecessor.as_ref(), context);
+        }
+        match predecessor {
+            Some(predecessor) => self.predecessors.insert(uid.clone(), predecessor.uid),
+            None => self.predecessors.remove(uid),
+        };
+    }
+
+    /// Marks the pods whose predecessors have exited to be advanced.
+    fn release_successors(&mut self) {
+        self.predecessors.retain(|successor, predecessor| {
+            let worker = self.workers.get(predecessor);
+            let is_exiting = worker.is_some_and(|worker| worker.is_exiting());
+            if !is_exiting {
+                self.touched.insert(successor.clone());
+            }
+            is_exiting
+        });
     }
 
     fn next_to_advance(&mut self) -> Option<Uid> {

@@ -21,6 +21,7 @@ mod replicated;
 mod resizing;
 mod restart_all;
 mod runtimes;
+mod shutdown;
 mod termination;
 mod tokens;
 

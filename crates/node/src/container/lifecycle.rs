@@ -536,6 +536,11 @@ impl Container {
         self.stop.is_some()
     }
 
+    pub(crate) fn is_being_killed(&self) -> bool {
+        self.stop
+            .is_some_and(|stop| matches!(stop.step, StopStep::Killed))
+    }
+
     /// Advances the container while its pod is terminating. Probes, hooks and its own stop
     /// continue, but nothing new starts.
     pub(crate) fn advance_if_running(

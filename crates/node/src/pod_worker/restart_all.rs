@@ -7,12 +7,12 @@
 
 use std::time::Duration;
 
+use coracle_api::workload::shutdown::SHUTDOWN_GRACE_MAX;
 use coracle_base::Instant;
 
 use super::{
     Context, EventType, MIN_SIDECAR_GRACE, PodWorker, Role, Step, StopReason, Verdict, reasons,
 };
-use crate::SHUTDOWN_GRACE_MAX;
 use crate::restart::CrashLoop;
 
 /// The state of a pod's restarts.

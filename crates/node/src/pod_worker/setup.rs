@@ -133,7 +133,8 @@ impl PodWorker {
         if std::mem::take(&mut self.objects_changed) || has_failed || self.volumes.is_empty() {
             self.refresh_volumes(context);
         }
-        if self.sandbox == Sandbox::Ready && self.volumes.values().all(|volume| volume.written) {
+        let has_volumes = self.volumes.values().all(|volume| volume.written);
+        if self.sandbox == Sandbox::Ready && has_volumes && !self.has_predecessor {
             self.step = Step::Running;
         }
     }

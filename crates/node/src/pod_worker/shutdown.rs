@@ -6,23 +6,23 @@
 
 use std::time::Duration;
 
-use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
-
 use super::{ContainerStep, PodWorker, Step};
 use crate::context::Context;
 
-/// The longest grace period that a pod gets when its node stops. It is Kubernetes' default for
-/// pods, and leaves the node time to clean up before systemd kills it after 90 seconds.
-pub const SHUTDOWN_GRACE_MAX: Duration = Duration::from_secs(30);
-
 impl PodWorker {
-    pub(crate) fn has_claim(&self) -> bool {
-        let mut references = self.references.iter();
-        references.any(|key| key.resource == PERSISTENT_VOLUME_CLAIMS)
+    /// Returns whether [`Self::shut_down`] has ended a pod that runs again when the node is back.
+    pub(crate) fn is_shut_down(&self) -> bool {
+        self.before_shutdown.is_some()
+    }
+
+    /// Returns whether the node has killed a container since [`Self::shut_down`].
+    pub(crate) fn was_killed(&self) -> bool {
+        self.was_killed
     }
 
     /// Begins the termination. A pod that is already terminating ends as usual, but in time.
-    pub(crate) fn shut_down(&mut self, context: &mut Context<'_>) {
+    pub(crate) fn shut_down(&mut self, grace: Duration, context: &mut Context<'_>) {
+        self.was_killed = false;
         if matches!(self.step, Step::Preparing | Step::Running)
             && let Some(mut before) = self.checkpoint(context.now)
         {
@@ -33,6 +33,6 @@ impl PodWorker {
             }
             self.before_shutdown = Some(Box::new(before));
         }
-        self.begin_stop(self.pod.grace().min(SHUTDOWN_GRACE_MAX), context);
+        self.begin_stop(grace, context);
     }
 }

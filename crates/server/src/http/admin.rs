@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
+use coracle_api::workload::shutdown::STOP_TIME_MAX;
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Credential;
@@ -30,7 +31,7 @@ use serde_json::json;
 
 use crate::admit;
 use crate::http::HttpServer;
-use crate::shutdown::{PREPARE_WAIT, Stop};
+use crate::shutdown::Stop;
 
 /// Users in this group may do everything. Routes that grant equivalent power require this group,
 /// regardless of roles.
@@ -200,7 +201,7 @@ pub(super) async fn stop_member(
         }
         let (reply, problems) = tokio::sync::oneshot::channel();
         send_order(server, MemberCommand::Stop(member.id, reply), &member)?;
-        return match tokio::time::timeout(PREPARE_WAIT, problems).await {
+        return match tokio::time::timeout(STOP_TIME_MAX, problems).await {
             Ok(Ok(problems)) => Ok(StopReport {
                 problems,
                 ..StopReport::default()

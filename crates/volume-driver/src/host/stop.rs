@@ -1,10 +1,12 @@
 //! The steps of a node's orderly stop.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 
-use coracle_engine::membership::dependents::{Awaited, Dependent, SAVE_WAIT, StoppingNode};
+use coracle_api::ObjectKey;
+use coracle_engine::membership::dependents::{Awaited, Dependent, StoppingNode, was_killed};
 use coracle_member_handle::replica::Replica;
 use coracle_volume::copy::{Input, Output};
 use futures_util::future::join_all;
@@ -36,7 +38,13 @@ pub enum Unsaved {
         "the claim {claim} has lost its majority before its pods on {writer} had saved; start this machine again before you stop that one"
     )]
     OtherPods { claim: String, writer: String },
-    #[error("some pods with claims on {node} have not exited in time")]
+    #[error(
+        "the pod {}/{} has not exited within its grace period and was killed, so it may not have saved its data",
+        pod.namespace,
+        pod.name
+    )]
+    Killed { pod: ObjectKey },
+    #[error("the node {node} does not respond, so its pods may not have saved their data")]
     OwnPods { node: String },
 }
 
@@ -67,6 +75,7 @@ impl VolumeHost {
         hosts: &VolumeHosts,
     ) -> Vec<Unsaved> {
         let started = Instant::now();
+        let mut saving = BTreeSet::new();
         loop {
             let mut copies = self.all();
             copies.retain(|copy| !copy.has_ended() && copy.reaches_another());
@@ -83,9 +92,14 @@ impl VolumeHost {
                 waited: started.elapsed(),
             };
             let dependents = node.dependents(&replica.local_view());
+            saving.extend(dependents.iter().flat_map(|it| it.saving.clone()));
+            let wait_max = dependents.iter().map(|it| it.wait_max).max();
             let checks = dependents.into_iter().map(|it| self.unsaved(it, hosts));
-            let unsaved: Vec<Unsaved> = join_all(checks).await.into_iter().flatten().collect();
-            if unsaved.is_empty() || node.waited >= SAVE_WAIT {
+            let mut unsaved: Vec<Unsaved> = join_all(checks).await.into_iter().flatten().collect();
+            if unsaved.is_empty() || Some(node.waited) >= wait_max {
+                let view = replica.local_view();
+                let killed = saving.into_iter().filter(|pod| was_killed(&view, pod));
+                unsaved.extend(killed.map(|pod| Unsaved::Killed { pod }));
                 return unsaved;
             }
             tokio::time::sleep(DEPENDENTS_POLL).await;
@@ -98,6 +112,7 @@ impl VolumeHost {
             claim,
             writer,
             awaited,
+            ..
         } = dependent;
         if awaited == Awaited::Commit
             && let Some((_, copies)) = ask(writer.clone(), hosts, &self.peers).await

@@ -15,4 +15,7 @@ case ${QUERY_STRING%%=*} in
 esac
 END
 busybox chmod +x /tmp/cgi-bin/keep
-exec httpd -f -p 8080 -h /tmp
+# As the first process, httpd would ignore SIGTERM, and killing a pod with data fails a shutdown.
+trap 'exit 0' TERM
+httpd -f -p 8080 -h /tmp &
+wait

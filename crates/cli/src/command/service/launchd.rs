@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use coracle_api::workload::shutdown::STOP_TIME_MAX;
 use serde_json::json;
 
 use super::unit::Launch;
-use super::{output, remove_unit, until};
+use super::{START_WAIT, output, remove_unit, until};
 use crate::background;
 
 const LABEL: &str = "dev.coracle.member";
@@ -50,7 +51,7 @@ impl Manager {
             "EnvironmentVariables": launch.environment_variables,
             "RunAtLoad": true,
             "KeepAlive": {"SuccessfulExit": false},
-            "ExitTimeOut": 90,
+            "ExitTimeOut": STOP_TIME_MAX.as_secs(),
             // launchd throttles CPU and disk I/O for other process types, which would delay
             // heartbeats.
             "ProcessType": "Interactive",
@@ -97,7 +98,9 @@ impl Manager {
             self.property("last exit code")
                 .is_some_and(|code| code.starts_with(char::is_numeric))
         };
-        until("start", || Ok(self.state()? == "running" || has_exited()))
+        until("start", START_WAIT, || {
+            Ok(self.state()? == "running" || has_exited())
+        })
     }
 
     pub(super) fn uninstall(self) -> Result<()> {
@@ -109,8 +112,10 @@ impl Manager {
         // The command also fails for a job that is not loaded or is still stopping, so rely on the
         // job's state instead.
         let bootout = output("launchctl", &["bootout", &self.target()]);
-        until("stop", || Ok(self.property("state").is_none()))
-            .map_err(|late| bootout.err().unwrap_or(late))
+        until("stop", STOP_TIME_MAX, || {
+            Ok(self.property("state").is_none())
+        })
+        .map_err(|late| bootout.err().unwrap_or(late))
     }
 
     fn domain(self) -> String {

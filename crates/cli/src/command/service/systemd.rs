@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use coracle_api::workload::shutdown::STOP_TIME_MAX;
 
 use super::unit::Launch;
 use super::{output, remove_unit};
@@ -179,6 +180,7 @@ fn text(manager: Manager, command: &str, variables: &str, mounts: &str) -> Strin
         ),
         Manager::User => ("", "", "default"),
     };
+    let stop_seconds = STOP_TIME_MAX.as_secs();
     format!(
         "# Written by `coracle service install`. Put your own settings into a drop-in: systemctl edit coracle
 [Unit]
@@ -193,7 +195,7 @@ Environment={variables}
 {user}Restart=on-failure
 RestartSec=5
 KillMode=mixed
-TimeoutStopSec=90
+TimeoutStopSec={stop_seconds}
 
 [Install]
 WantedBy={target}.target

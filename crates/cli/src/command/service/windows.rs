@@ -11,11 +11,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use coracle_api::workload::shutdown::STOP_TIME_MAX;
 use coracle_os::process::{is_running, leave_terminal, spawn_detached};
 use windows_registry::CURRENT_USER;
 
 use super::unit::Launch;
-use super::{remove_unit, until};
+use super::{START_WAIT, remove_unit, until};
 use crate::command::down;
 use crate::{background, connection};
 
@@ -26,7 +27,6 @@ const NAME: &str = "Coracle";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same delay as in the systemd unit.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
-const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// This user's supervisor. It keeps a lock file and the member's PID file next to the unit.
 #[derive(Clone, Copy, Debug)]
@@ -91,7 +91,7 @@ impl Manager {
             .and_then(|key| key.set_string(NAME, line))
             .context("cannot write the registry")?;
         // An earlier supervisor exits by itself when it sees that the unit was rewritten.
-        until("stop", || Ok(!self.is_supervised()?))?;
+        until("stop", STOP_TIME_MAX, || Ok(!self.is_supervised()?))?;
         let pid_file = self.path()?.with_extension("pid");
         fs::write(&pid_file, "")?;
         let mut command = Command::new(program);
@@ -106,7 +106,7 @@ impl Manager {
                 .stdout(Stdio::null())
                 .stderr(Stdio::null()),
         )?;
-        until("start", || Ok(pid_file.metadata()?.len() > 0))
+        until("start", START_WAIT, || Ok(pid_file.metadata()?.len() > 0))
     }
 
     pub(super) fn uninstall(self) -> Result<()> {
@@ -117,7 +117,7 @@ impl Manager {
                 .context("cannot write the registry")?;
         }
         remove_unit(&self.path()?)?;
-        until("stop", || Ok(!self.is_supervised()?))
+        until("stop", STOP_TIME_MAX, || Ok(!self.is_supervised()?))
     }
 
     fn is_supervised(self) -> Result<bool> {
@@ -164,7 +164,7 @@ impl Manager {
                     // Windows has no SIGTERM, so request a graceful stop through the API first.
                     if let Ok(Some(entry)) = connection::entry_of(&data_dir) {
                         let _ = tokio::time::timeout(
-                            STOP_TIMEOUT,
+                            STOP_TIME_MAX,
                             down::stop(&entry, Some(&data_dir), down::Scope::Machine),
                         )
                         .await;

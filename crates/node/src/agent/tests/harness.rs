@@ -451,6 +451,16 @@ impl Harness {
         self.agent.has_stopped_pods()
     }
 
+    pub(super) fn remaining_pods(&self) -> Vec<String> {
+        let pods = self.agent.shutdown_progress().remaining;
+        pods.iter().map(|pod| pod.name.to_string()).collect()
+    }
+
+    pub(super) fn killed_pods(&self) -> Vec<String> {
+        let pods = self.agent.shutdown_progress().killed;
+        pods.iter().map(|pod| pod.name.to_string()).collect()
+    }
+
     pub(super) fn stop_and_restart(&mut self) {
         self.checkpoint = self
             .agent

@@ -1,5 +1,6 @@
 //! Pods with a replicated claim, which only the volume's writer may mount.
 
+use coracle_api::workload::shutdown::SHUTDOWN_GRACE_MAX;
 use coracle_volume::ReplicatedVolume;
 use coracle_volume::placement::CopyState;
 use expect_test::expect;
@@ -7,7 +8,7 @@ use serde_json::json;
 
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
-use crate::{Input, NodeConfig, RuntimeFeature, SHUTDOWN_GRACE_MAX};
+use crate::{Input, NodeConfig, RuntimeFeature, ShutdownScope};
 
 fn written_by(node: &str, epoch: u64) -> ReplicatedVolume {
     let mut volume = ReplicatedVolume::example(&[node]);
@@ -101,7 +102,7 @@ fn a_shutdown_waits_for_a_pod_with_a_claim_which_runs_again_afterward() {
         h.script("img", saves_slowly);
         start(&mut h, &written_by("node-1", 1), policy);
 
-        h.step(Input::Shutdown);
+        h.step(Input::Shutdown(ShutdownScope::Data));
         h.advance(secs(9));
         assert!(!h.has_stopped_pods());
         h.advance(secs(2));
@@ -126,7 +127,7 @@ fn a_shutdown_kills_a_pod_that_ignores_the_signal_and_starts_no_other() {
     h.apply(stubborn);
     h.advance(secs(5));
 
-    h.step(Input::Shutdown);
+    h.step(Input::Shutdown(ShutdownScope::Data));
     h.apply(pod("late"));
     h.advance(SHUTDOWN_GRACE_MAX + secs(1));
     assert!(h.has_stopped_pods());
@@ -180,8 +181,30 @@ fn a_pause_kills_a_pod_that_ignores_the_signal() {
     h.script("img", Script::default());
     start(&mut h, &shut_down(&[]), "Always");
     assign(&mut h, &shut_down(&[CopyState::Current; 2]));
-    h.advance(SHUTDOWN_GRACE_MAX);
+    h.advance(secs(30));
     assert_eq!(h.running(), 0);
+}
+
+#[test]
+fn a_pause_gives_a_pod_its_whole_grace_period() {
+    let mut h = node(&[RuntimeFeature::ReplicatedVolumes]);
+    h.script("img", Script::default());
+    h.replicated_claim(&shut_down(&[]));
+    let mut slow = pod("web");
+    slow["spec"]["terminationGracePeriodSeconds"] = 120.into();
+    slow["spec"]["volumes"] =
+        json!([{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]);
+    h.apply(slow);
+    h.advance(secs(5));
+    assign(&mut h, &shut_down(&[CopyState::Current; 2]));
+    h.advance(secs(110));
+    assert_eq!(h.running(), 1);
+    h.advance(secs(10));
+    assert_eq!(h.running(), 0);
+    // The member that is stopping learns of the kill from this.
+    let status = &h.status("web")["containerStatuses"][0];
+    assert!(status["state"]["waiting"].is_object(), "{status}");
+    assert_eq!(status["lastState"]["terminated"]["exitCode"], 137);
 }
 
 #[test]
@@ -189,7 +212,7 @@ fn a_pod_that_could_no_longer_save_keeps_running() {
     let mut h = node(&[RuntimeFeature::ReplicatedVolumes]);
     start(&mut h, &shut_down(&[]), "Always");
     assign(&mut h, &shut_down(&[CopyState::Stopping; 2]));
-    h.advance(SHUTDOWN_GRACE_MAX);
+    h.advance(secs(30));
     assign(&mut h, &shut_down(&[]));
     assert_eq!((h.starts(), h.running()), (1, 1));
 }

@@ -85,7 +85,10 @@ impl World {
     }
 
     pub(crate) fn begin_node_shutdown(&mut self, m: usize) {
-        self.step_node(&self.members[m].name(), Input::Shutdown);
+        self.step_node(
+            &self.members[m].name(),
+            Input::Shutdown(coracle_node::ShutdownScope::Data),
+        );
     }
 
     pub(crate) fn has_stopped_pods(&self, m: usize) -> bool {

@@ -1,0 +1,22 @@
+//! How long pods have to exit when their node stops.
+//!
+//! The node enforces these times. Whoever waits for a stop, such as another member, `coracle down`
+//! or a service manager, derives its patience from them, so that it never gives up on a pod that
+//! is still saving.
+
+use std::time::Duration;
+
+/// The most time that a node spends on its pods with data. Each gets its own grace period within
+/// that time. It covers what databases ask for, and keeps a tenant from blocking a stop for ever.
+pub const SHUTDOWN_GRACE_MAX: Duration = Duration::from_mins(30);
+
+/// The longest grace period of a pod without data. It is enough to finish a request or to return a
+/// job, and many programs ignore the signal and use all the time that they get.
+pub const GRACE_WITHOUT_DATA_MAX: Duration = Duration::from_secs(10);
+
+/// The most time that a node spends on the remaining pods, which may stop one after another.
+pub const REMAINING_PODS_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The most time that a member's whole stop takes. The limits of its other steps add up to less
+/// than the five minutes that this adds.
+pub const STOP_TIME_MAX: Duration = SHUTDOWN_GRACE_MAX.saturating_add(Duration::from_mins(5));

@@ -1,0 +1,245 @@
+//! Terminates a node's pods before the node stops, while their volumes, names and connections still
+//! work.
+//!
+//! The pods with data go first, because the time for a stop may be short, and the others keep
+//! serving meanwhile. A pod of a Compose service is signaled only after the pods that depend on it
+//! have exited, so those are taken along even if they have no data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_api::annotations::compose::ServiceName;
+use coracle_api::storage::data::{DataVolume, PodData, Source};
+use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, Pod};
+use coracle_api::workload::shutdown::{
+    GRACE_WITHOUT_DATA_MAX, REMAINING_PODS_TIME_MAX, SHUTDOWN_GRACE_MAX,
+};
+use coracle_api::{ObjectKey, Uid};
+use coracle_base::{Collect as _, Instant};
+
+use crate::context::Context;
+use crate::objects::Objects;
+use crate::pod_worker::PodWorker;
+
+/// How long a shutdown waits for a pod beyond its grace period, in case the runtime hangs. It
+/// includes the two seconds that a container gets after its hook, and a sidecar after the others.
+const KILL_WAIT: Duration = Duration::from_secs(10);
+
+type Workers = BTreeMap<Uid, Box<PodWorker>>;
+
+/// The pods that a shutdown terminates. Each scope includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ShutdownScope {
+    /// The pods with data that outlives a cluster in memory, such as a bind mount.
+    DataOutsideCluster,
+    /// All pods with data.
+    Data,
+    /// The remaining pods too. They get a short time, and killing one is no failure.
+    All,
+}
+
+/// How far a node's shutdown has got.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShutdownProgress {
+    /// The pods that have yet to exit.
+    pub remaining: Vec<ObjectKey>,
+    /// The pods that write data, and have not exited by themselves in their time.
+    pub killed: Vec<ObjectKey>,
+}
+
+#[derive(Debug)]
+pub(super) struct Shutdown {
+    /// The widest scope that has been requested.
+    scope: Option<ShutdownScope>,
+    /// When the time for that scope is up.
+    deadline: Instant,
+    remaining: BTreeMap<Uid, Leaving>,
+    killed: Vec<ObjectKey>,
+}
+
+/// A pod that the shutdown has yet to terminate, or is waiting for.
+#[derive(Debug)]
+struct Leaving {
+    key: ObjectKey,
+    has_data: bool,
+    /// Whether killing the pod may lose data.
+    needs_time_to_save: bool,
+    grace: Duration,
+    service: Option<ServiceName>,
+    dependencies: Vec<ServiceName>,
+    /// When the shutdown goes on without the pod's exit. `None` until the pod has had its turn.
+    abandon_at: Option<Instant>,
+}
+
+impl Shutdown {
+    pub(super) const fn new() -> Self {
+        Self {
+            scope: None,
+            deadline: Instant::ZERO,
+            remaining: BTreeMap::new(),
+            killed: Vec::new(),
+        }
+    }
+
+    pub(super) const fn has_begun(&self) -> bool {
+        self.scope.is_some()
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.has_begun() && self.remaining.is_empty()
+    }
+
+    pub(super) fn progress(&self) -> ShutdownProgress {
+        ShutdownProgress {
+            remaining: self.remaining.values().map(|pod| pod.key.clone()).collect(),
+            killed: self.killed.clone(),
+        }
+    }
+
+    pub(super) fn next_wakeup(&self) -> Option<Instant> {
+        let pods = self.remaining.values();
+        pods.map(|pod| pod.abandon_at.unwrap_or(self.deadline))
+            .min()
+    }
+
+    /// Adds the pods of a scope. Repeating a request changes nothing.
+    pub(super) fn widen(&mut self, scope: ShutdownScope, workers: &Workers, context: &Context<'_>) {
+        if self.scope >= Some(scope) {
+            return;
+        }
+        self.scope = Some(scope);
+        let time = match scope {
+            ShutdownScope::DataOutsideCluster | ShutdownScope::Data => SHUTDOWN_GRACE_MAX,
+            ShutdownScope::All => REMAINING_PODS_TIME_MAX,
+        };
+        let deadline = context.now.mono + time;
+        // Pods that are still saving keep the time that they were given.
+        if self.remaining.is_empty() || deadline > self.deadline {
+            self.deadline = deadline;
+        }
+
+        let mut candidates = Vec::new();
+        for (uid, worker) in workers {
+            if worker.is_shut_down() || self.remaining.contains_key(uid) {
+                continue;
+            }
+            let pod = Leaving::new(worker, scope, &context.shared.objects);
+            // Libraries have no program that could act on a signal, and a host may have thousands.
+            if pod.has_data || !worker.pod().has_only_libraries() {
+                candidates.push((uid, pod));
+            }
+        }
+        let with_data = candidates.iter().filter(|(_, pod)| pod.has_data);
+        let services_with_data: BTreeSet<ServiceName> = with_data
+            .filter_map(|(_, pod)| pod.service.clone())
+            .collect_set();
+        for (uid, pod) in candidates {
+            let mut dependencies = pod.dependencies.iter();
+            let goes_before_data = dependencies.any(|it| services_with_data.contains(it));
+            if scope == ShutdownScope::All || pod.has_data || goes_before_data {
+                self.remaining.insert(uid.clone(), pod);
+            }
+        }
+    }
+
+    /// Terminates the pods whose turn has come, and returns them.
+    pub(super) fn advance(&mut self, workers: &mut Workers, context: &mut Context<'_>) -> Vec<Uid> {
+        let now = context.now.mono;
+        let mut terminated = Vec::new();
+        // A pod without a running container is done at once, which may give another its turn.
+        loop {
+            self.forget_exited(workers, now);
+            let next = self.next_to_terminate(now);
+            if next.is_empty() {
+                return terminated;
+            }
+            for uid in next {
+                let pod = self.remaining.get_mut(&uid).expect("it is one of them");
+                let grace = pod.grace.min(self.deadline.saturating_since(now));
+                pod.abandon_at = Some(now + grace + KILL_WAIT);
+                let worker = workers.get_mut(&uid).expect("it was not forgotten");
+                worker.shut_down(grace, context);
+                terminated.push(uid);
+            }
+        }
+    }
+
+    fn forget_exited(&mut self, workers: &Workers, now: Instant) {
+        self.remaining.retain(|uid, pod| {
+            let Some(worker) = workers.get(uid) else {
+                return false;
+            };
+            let Some(abandon_at) = pod.abandon_at else {
+                return true;
+            };
+            let is_running = worker.has_running_container();
+            if is_running && now < abandon_at {
+                return true;
+            }
+            if pod.needs_time_to_save && (is_running || worker.was_killed()) {
+                self.killed.push(pod.key.clone());
+            }
+            false
+        });
+    }
+
+    fn next_to_terminate(&self, now: Instant) -> Vec<Uid> {
+        let needed: BTreeSet<&ServiceName> = self
+            .remaining
+            .values()
+            .flat_map(|pod| &pod.dependencies)
+            .collect_set();
+        let is_needed = |pod: &Leaving| pod.service.as_ref().is_some_and(|it| needed.contains(it));
+        // No Compose file has a cycle, but anyone can write the annotation.
+        let has_cycle = self.remaining.values().all(is_needed);
+        let ignores_order = has_cycle || now >= self.deadline;
+        self.remaining
+            .iter()
+            .filter(|(_, pod)| pod.abandon_at.is_none() && (ignores_order || !is_needed(pod)))
+            .map(|(uid, _)| uid.clone())
+            .collect()
+    }
+}
+
+impl Leaving {
+    fn new(worker: &PodWorker, scope: ShutdownScope, objects: &Objects) -> Self {
+        let view = worker.pod();
+        let pod = Pod(view.value());
+        let mut data = PodData::of(pod, |key| objects.value(key));
+        data.volumes.retain(|volume| match scope {
+            ShutdownScope::DataOutsideCluster => is_outside_cluster(volume, objects),
+            ShutdownScope::Data => true,
+            // The earlier scope has taken every pod whose data will last.
+            ShutdownScope::All => false,
+        });
+        let has_data = data.needs_orderly_exit();
+        let is_writer = data.volumes.iter().any(|volume| volume.is_written);
+        Self {
+            key: view.key.clone(),
+            has_data,
+            // With a grace period of zero, the owner has asked for the kill.
+            needs_time_to_save: is_writer && !view.grace().is_zero(),
+            grace: if has_data {
+                view.grace()
+            } else {
+                view.grace().min(GRACE_WITHOUT_DATA_MAX)
+            },
+            service: ServiceName::of(pod),
+            dependencies: ServiceName::dependencies_of(pod),
+            abandon_at: None,
+        }
+    }
+}
+
+/// Whether a volume's files are neither in a local claim nor in a replicated one.
+fn is_outside_cluster(volume: &DataVolume, objects: &Objects) -> bool {
+    let Source::Claim(key) = &volume.source else {
+        return true;
+    };
+    let claim = objects.value(key).unwrap_or_default();
+    let bound = PersistentVolumeClaim(&claim).volume_key();
+    bound.and_then(|key| objects.value(&key)).is_some_and(|it| {
+        let bound = PersistentVolume(&it);
+        bound.local_node().is_none() && bound.replicated_handle().is_none()
+    })
+}
