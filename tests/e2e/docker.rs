@@ -7,6 +7,7 @@ pub(crate) mod engines;
 pub(crate) mod mixed_pods;
 pub(crate) mod moving_in;
 pub(crate) mod pod_features;
+pub(crate) mod stopping;
 pub(crate) mod without_root;
 
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
@@ -17,5 +18,6 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     mixed_pods::TESTS,
     moving_in::TESTS,
     pod_features::TESTS,
+    stopping::TESTS,
     without_root::TESTS,
 ];

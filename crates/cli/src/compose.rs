@@ -26,6 +26,7 @@ pub(crate) mod project;
 mod tests;
 mod workload;
 
+pub(crate) use coracle_api::annotations::compose::{PROJECT_LABEL, SERVICE_LABEL};
 use coracle_api::json::push;
 use coracle_api::typed::{
     AnyObject, Container, HostPathVolumeSource, PodSpec, VolumeMount, Workload,
@@ -34,10 +35,6 @@ use coracle_api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL};
 use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
-/// The label that names an object's project.
-pub(crate) const PROJECT_LABEL: &str = "app.kubernetes.io/part-of";
-/// The label that names an object's service.
-pub(crate) const SERVICE_LABEL: &str = "app.kubernetes.io/name";
 /// The label that tells the pods of one version of a service from those of another.
 pub(crate) const REVISION_LABEL: &str = "app.kubernetes.io/version";
 /// The label that has the value [`MANAGER`] on every translated object.

@@ -19,6 +19,7 @@ tests! {
     a_failed_dependency_holds_back_its_dependents_and_runs_again: [Compose],
     a_service_that_has_failed_over_is_healthy_and_can_be_renamed_unless_it_left_files_behind: [Compose, Members(2)],
     a_name_leads_to_every_port_of_its_service_but_only_from_a_common_network: [Compose],
+    a_service_without_restart_stays_finished_until_the_next_apply: [Compose],
     a_stopped_service_starts_again_and_a_project_has_one_log: [Compose],
     two_projects_share_a_named_volume_or_are_refused: [Compose],
     dev_applies_each_change_and_outlasts_a_broken_file: [Compose],
@@ -226,6 +227,26 @@ fn a_name_leads_to_every_port_of_its_service_but_only_from_a_common_network() {
     until_page_has(&address, "/fetch?open.other:3000", "served by open");
     let (Ok(page) | Err(page)) = http_get(&address, "/fetch?closed.other:3000");
     assert!(page.contains("ConnectionRefused"), "{page}");
+}
+
+fn a_service_without_restart_stays_finished_until_the_next_apply() {
+    let cluster = Cluster::up();
+    cluster.import("coracle.test/seed:1", &Guest::new().exit(0).wat());
+    let web = format!("web: {{{SERVER}, depends_on: [seed]}}");
+    write_project(&cluster, &[&web, "seed: {image: 'coracle.test/seed:1'}"]);
+    let seeds = "pods?labelSelector=app.kubernetes.io/name=seed";
+    for runs in [1, 2] {
+        cluster.coracle(&APPLY).ok();
+        eventually("the seed is scaled to zero", || {
+            let replicas = cluster.field("deployment/seed", "/spec/replicas");
+            (replicas == "0").then_some(()).ok_or(replicas)
+        });
+        assert_eq!(
+            cluster.fields(seeds, "/status/phase"),
+            vec!["Succeeded"; runs]
+        );
+    }
+    cluster.coracle(&["status"]).ok();
 }
 
 fn a_stopped_service_starts_again_and_a_project_has_one_log() {

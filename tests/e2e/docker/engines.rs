@@ -194,8 +194,7 @@ fn clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster() {
     let web = wait(&kept, "web", "is ready again", is_ready);
     assert_eq!(container(&web["status"])["restartCount"], 0);
     logs(&kept, "web", |text| text == "up\n");
-    // The pod ignores SIGTERM, so its container outlives the API's socket by the node's grace
-    // period.
+    // The node removes its containers after it has closed the API's socket.
     kept.coracle(&["down", "--data-dir", "data"]).ok();
     assert_eq!(kept_node.leftovers(), Vec::<String>::new());
     drop((next, living));

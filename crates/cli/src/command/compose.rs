@@ -1,7 +1,8 @@
 //! Applies and deletes the objects of a Compose project, for `apply`, `delete`, `up` and `dev`.
 //!
 //! As with `docker compose up`, it is the command that follows `depends_on`: it applies a workload
-//! once its dependencies meet their conditions. Later restarts have no order.
+//! once its dependencies meet their conditions. Later restarts have no order. It deletes the
+//! workloads in the reverse order.
 
 mod existing;
 mod import;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
+use coracle_api::annotations::compose::ServiceName;
 use coracle_api::json::{items, text};
 use coracle_api::typed::{self, ControllerRevision, Node, Pod, PodSpec, Workload};
 use serde_json::{Value, json};
@@ -119,6 +121,23 @@ pub(super) async fn start(connection: &Connection, project: Option<&Project>) ->
         }
         outcome => outcome,
     }
+}
+
+/// Takes the workloads that none of the others depends on, or all of them if there is a cycle.
+fn take_unneeded<'w>(workloads: &mut Vec<&'w Value>) -> Vec<&'w Value> {
+    let template = |workload: &'w Value| Workload(workload).spec().template();
+    let needed: BTreeSet<ServiceName> = workloads
+        .iter()
+        .flat_map(|workload| ServiceName::dependencies_of(template(workload)))
+        .collect();
+    let is_unneeded = |workload: &mut &'w Value| {
+        ServiceName::of(template(workload)).is_none_or(|service| !needed.contains(&service))
+    };
+    let unneeded: Vec<_> = workloads.extract_if(.., is_unneeded).collect();
+    if unneeded.is_empty() {
+        return std::mem::take(workloads);
+    }
+    unneeded
 }
 
 /// A project in a namespace of a cluster.
@@ -244,8 +263,7 @@ impl<'a> Stack<'a> {
         lost::release(self).await?;
 
         // A renamed service must release its volumes before its successor starts.
-        self.remove(&obsolete).await?;
-        self.until_stopped(&obsolete).await?;
+        self.take_down(&obsolete).await?;
         let unfilled =
             missing().filter(|object| !imports.iter().any(|import| import.fills(object)));
         self.send(Verb::Apply, unfilled).await?;
@@ -303,9 +321,10 @@ impl<'a> Stack<'a> {
                 self.namespace
             ));
         }
-        self.remove(&objects).await?;
-        if !self.is_dry_run {
-            self.until_stopped(&objects).await?;
+        if self.is_dry_run {
+            self.remove(&objects).await?;
+        } else {
+            self.take_down(&objects).await?;
             self.remove_images(&existing).await;
         }
         for claim in claims {
@@ -370,13 +389,28 @@ impl<'a> Stack<'a> {
         self.send(Verb::Delete, &references).await
     }
 
-    /// Waits until the pods of the deleted workloads among `objects` are gone.
-    async fn until_stopped(&self, objects: &[&Value]) -> Result<()> {
-        let workloads = objects.iter().filter(|object| is_workload(object));
-        for service in workloads.map(|workload| service_of(workload)) {
+    /// Deletes objects in the order of `docker compose down`: a service after those that depend on
+    /// it, and the names and networks last, because a pod needs them until it has exited.
+    async fn take_down(&self, objects: &[&Value]) -> Result<()> {
+        let (mut workloads, others): (Vec<&Value>, Vec<&Value>) =
+            objects.iter().partition(|object| is_workload(object));
+        while !workloads.is_empty() {
+            let next = take_unneeded(&mut workloads);
+            self.remove(&next).await?;
+            self.until_stopped(&next).await?;
+        }
+        self.remove(&others).await
+    }
+
+    /// Waits until the pods of these deleted workloads are gone.
+    async fn until_stopped(&self, workloads: &[&Value]) -> Result<()> {
+        for workload in workloads {
+            let service = service_of(workload);
+            let grace = PodSpec(pod_of(workload)).termination_grace_period_seconds();
+            let timeout = self.wait.unwrap_or(WAIT) + typed::seconds(grace.unwrap_or_default());
             let are_gone = |pods: &[Value]| pods.iter().all(|pod| service_of(pod) != service);
             let stopped = tokio::select! {
-                stopped = self.until_pods(self.wait.unwrap_or(WAIT), are_gone) => stopped,
+                stopped = self.until_pods(timeout, are_gone) => stopped,
                 never = lost::keep_releasing(self) => match never? {},
             };
             stopped.with_context(|| format!("the pods of {service} are still stopping"))?;

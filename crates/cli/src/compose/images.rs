@@ -50,6 +50,8 @@ pub(crate) struct Image {
     pub(super) of_steps: BTreeMap<String, String>,
     /// Its `CMD`.
     pub(super) command: Vec<String>,
+    /// Whether it has an `EXPOSE` instruction for TCP.
+    pub(super) exposes_ports: bool,
     /// The paths of its `VOLUME` instructions.
     pub(super) volumes: Vec<String>,
     /// The mount points that exist in the image. `None` if they cannot be copied.
@@ -220,6 +222,7 @@ pub(crate) async fn inspect(
             image.user = find_user(&request.name, user).await?;
         }
         image.command = local.command();
+        image.exposes_ports = !local.exposed_ports().is_empty();
         image.volumes = local.volumes();
         let container = &pod_of(&service.workload)["containers"][0];
         let mut paths = unmounted_volumes(&image.volumes, mount_points(container));

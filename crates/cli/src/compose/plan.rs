@@ -82,6 +82,8 @@ pub(crate) struct Service {
     /// A hash of the pod template.
     pub(crate) revision: String,
     pub(crate) dependencies: Vec<Dependency>,
+    /// The names of the services that it depends on, directly or through others.
+    pub(super) needed: BTreeSet<String>,
     /// The state from which its name leads to it.
     pub(super) reachable: State,
     /// The state that `--wait` waits for.

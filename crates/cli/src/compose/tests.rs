@@ -315,6 +315,7 @@ fn the_image_supplies_the_user_the_health_check_and_the_files_of_a_volume() {
         pinned: None,
         recorded: None,
         command: Vec::new(),
+        exposes_ports: false,
         of_steps: [].into(),
         volumes: Vec::new(),
         user: User::resolve("www:staff", "www:x:33:33::/:", "staff:x:50:"),
@@ -429,4 +430,35 @@ fn a_host_name_gets_a_note_about_the_resolver_of_docker() {
     };
     assert!(has_note("image: web, hostname: web"));
     assert!(!has_note("image: web"));
+}
+
+#[test]
+fn a_service_without_restart_may_finish_unless_it_is_a_server() {
+    let mut home = Home::new();
+    let may_finish = |home: &Home, keys| container(&home.web(keys))["restartPolicy"] == "OnFailure";
+    assert!(may_finish(&home, ""));
+    assert!(!may_finish(&home, "restart: always"));
+    assert!(!may_finish(&home, "expose: ['80']"));
+
+    let database = Image {
+        exposes_ports: true,
+        ..Image::default()
+    };
+    home.target.images.insert("web".into(), database);
+    assert!(!may_finish(&home, ""));
+    assert!(may_finish(&home, "command: [psql]"));
+}
+
+#[test]
+fn a_pod_names_its_indirect_dependencies_too() {
+    let model = "services:
+  web: {depends_on: {api: {condition: service_started}}}
+  api: {depends_on: {my_db: {condition: service_started}}}
+  my_db: {}";
+    let plan = Home::new().translate(model).unwrap();
+    let metadata = &spec(&plan, "Deployment", "web")["template"]["metadata"];
+    assert_eq!(
+        metadata["annotations"]["coracle.dev/depends-on"],
+        "api,my-db"
+    );
 }

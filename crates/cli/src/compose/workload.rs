@@ -1,6 +1,8 @@
 //! Translates `restart`, `deploy` and `depends_on`, and wraps a service's pod in its workload.
 
-use coracle_api::annotations::compose::{CONTAINER_OPTIONS, ContainerOptions};
+use std::collections::BTreeSet;
+
+use coracle_api::annotations::compose::{CONTAINER_OPTIONS, ContainerOptions, DEPENDS_ON};
 use coracle_api::json::set;
 use serde_json::{Value, json};
 
@@ -23,8 +25,12 @@ const COMPLETED: &str = "service_completed_successfully";
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Restart {
     Always,
+    /// Kept running like a server, until it exits with 0.
+    UntilSuccess,
     Never,
-    OnFailure { attempts: i32 },
+    OnFailure {
+        attempts: i32,
+    },
 }
 
 /// `earlier` has the services that this one may depend on.
@@ -36,7 +42,11 @@ pub(super) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
         .get("stop_grace_period")
         .seconds()
         .unwrap_or(GRACE_SECONDS);
-    let is_rolling = restart == Restart::Always && !draft.stops_first();
+    if restart == Restart::UntilSuccess {
+        draft.container["restartPolicy"] = "OnFailure".into();
+    }
+    let is_kept_running = matches!(restart, Restart::Always | Restart::UntilSuccess);
+    let is_rolling = is_kept_running && !draft.stops_first();
     if is_rolling && !draft.key.get("pre_stop").is_set() {
         let seconds = if network::has_fixed_address(&draft) {
             DRAIN_SECONDS
@@ -58,6 +68,12 @@ pub(super) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
     }
     for label in policy::network_labels(&draft) {
         template["metadata"]["labels"][label] = "true".into();
+    }
+
+    let needed = needed_services(&draft, earlier);
+    if !needed.is_empty() {
+        let names: Vec<&str> = needed.iter().map(String::as_str).collect();
+        template["metadata"]["annotations"][DEPENDS_ON] = names.join(",").into();
     }
 
     let mut hashed = template.to_string();
@@ -87,7 +103,7 @@ pub(super) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
     template["metadata"]["labels"][REVISION_LABEL] = json!(revision);
 
     let workload = match restart {
-        Restart::Always => server(&draft, template),
+        Restart::Always | Restart::UntilSuccess => server(&draft, template),
         Restart::Never => job(&draft, template, 0),
         Restart::OnFailure { attempts } => job(&draft, template, attempts),
     };
@@ -108,6 +124,7 @@ pub(super) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
         workload,
         revision,
         dependencies,
+        needed,
         reachable: if is_rolling { State::Ready } else { started },
         settled: if may_run_forever {
             started
@@ -118,8 +135,31 @@ pub(super) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
     }
 }
 
+/// Returns the services that must outlast this one. Indirect dependencies are included, because a
+/// node sees only its own pods, and the service in between may run elsewhere or have finished.
+fn needed_services(draft: &Draft<'_>, earlier: &[Service]) -> BTreeSet<String> {
+    let mut needed = BTreeSet::new();
+    for key in draft.key.get("depends_on").children() {
+        let name = object_name(key.name);
+        if let Some(service) = earlier.iter().find(|service| service.name == name) {
+            needed.extend(service.needed.iter().cloned());
+            needed.insert(name);
+        }
+    }
+    needed
+}
+
+/// Whether a service runs the program of an image that is made to accept connections.
+fn runs_server_of_image(draft: &Draft<'_>) -> bool {
+    let is_replaced = |name| !draft.key.raw[name].is_null();
+    draft.image.is_some_and(|image| image.exposes_ports)
+        && !is_replaced("command")
+        && !is_replaced("entrypoint")
+}
+
 /// Decides whether a service is kept running. Unlike in Compose, that is the default, because
-/// otherwise most services would not survive the loss of their machine.
+/// otherwise most services would not survive the loss of their machine. But a service that may be
+/// a script must not repeat once it has succeeded.
 fn restart(draft: &Draft<'_>) -> Restart {
     let deploy = draft.key.get("deploy");
     let policy = deploy.get("restart_policy");
@@ -149,10 +189,11 @@ fn restart(draft: &Draft<'_>) -> Restart {
                 attempts: attempts.unwrap_or(i32::MAX),
             };
         }
-        "" if is_server || has_clients => {}
-        "" => key.note(
-            "is not set, so the service restarts whenever it exits; with \"no\", it runs once",
+        "" if is_server || runs_server_of_image(draft) => {}
+        "" if replicas(&draft.key) > Some(1) => key.note(
+            "is not set, so the replicas restart whenever they exit; with \"no\", each runs once",
         ),
+        "" => return Restart::UntilSuccess,
         "always" | "unless-stopped" | "any" if must_complete => {
             key.refuse("a service that always restarts can never complete");
         }
@@ -210,6 +251,9 @@ fn server(draft: &Draft<'_>, template: Value) -> Value {
         strategy = json!({"type": "Recreate"});
     }
     spec["strategy"] = strategy;
+    // One is the default. Applying it would start a service again that has finished meanwhile.
+    let may_finish = draft.container["restartPolicy"] == "OnFailure";
+    let replicas = replicas.filter(|count| !may_finish || *count != 1);
     set(&mut spec, "replicas", replicas);
     draft.object("apps/v1", "Deployment", &draft.name, spec)
 }

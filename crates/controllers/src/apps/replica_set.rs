@@ -17,6 +17,7 @@ use crate::pod::PodEntry;
 use crate::workload::{Batches, Hold, Owner, REST_PER_POD, owners_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
+mod finished;
 mod moves;
 mod status;
 mod surplus;
@@ -135,14 +136,18 @@ impl Controller for ReplicaSetController {
             actions.extend(moves::cancel(context, &set));
         }
         let awaits_exit = moves::awaits_exit(context, &set, &counts);
-        let move_check = (awaits_exit || counts.moving > 0).then_some(MOVE_CHECK_INTERVAL);
+        let finishing = finished::check(context, &set, &counts);
+        let has_finished = finishing.is_some();
+        actions.extend(finishing.into_iter().flatten());
+        let is_waiting = awaits_exit || has_finished || counts.moving > 0;
+        let move_check = is_waiting.then_some(MOVE_CHECK_INTERVAL);
         let before_scaling = actions.len();
         let scaled = !object.is_terminating()
             && scale(
                 &set,
                 context,
                 &counts,
-                held.is_some() || awaits_exit,
+                held.is_some() || awaits_exit || has_finished,
                 progress,
                 &mut self.rng,
                 &mut actions,

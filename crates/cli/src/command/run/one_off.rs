@@ -107,6 +107,7 @@ fn adapt(mut template: Value, service: &str, options: &WorkloadOptions) -> Resul
         "readinessProbe",
         "startupProbe",
         "lifecycle",
+        "restartPolicy",
         "stdin",
         "tty",
     ] {

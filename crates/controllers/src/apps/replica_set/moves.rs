@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use coracle_api::storage::data::{Place, PodData};
+use coracle_api::typed::Pod;
 use coracle_api::well_known::MOVING_ANNOTATION;
 use serde_json::json;
 
 use super::status::Counts;
 use crate::node::NodeHealth;
-use crate::object::{patch, warning};
+use crate::object::{patch, uncached_value_of, warning};
 use crate::pod::PodEntry;
 use crate::relocation::allowed_surge;
 use crate::workload::{Owner, min_ready};
@@ -47,12 +49,16 @@ pub(super) fn cancel(context: Context<'_>, set: &Owner<'_>) -> Vec<Action> {
     moving.flat_map(cancel).collect()
 }
 
-/// Whether a set that allows no extra pod has one that is still exiting on a stopping node.
+/// Whether a set that allows no extra pod has one that is still exiting, either on a stopping node
+/// or on files that nothing fences. A node holds back its own pods in that case, but a replacement
+/// on another node could reach the same files through a NAS. A lost node confirms no exit.
 pub(super) fn awaits_exit(context: Context<'_>, set: &Owner<'_>, counts: &Counts) -> bool {
     let is_exiting = |entry: &PodEntry| {
         entry.is_terminating()
             && !entry.pod.is_terminal()
-            && NodeHealth::under(context.view, &entry.object).is_some_and(|node| node.is_stopping)
+            && NodeHealth::under(context.view, &entry.object).is_some_and(|node| {
+                node.is_stopping || (node.ready == "True" && has_unfenced_files(context, entry))
+            })
     };
     counts.terminating > 0
         && counts.active < counts.desired
@@ -60,7 +66,17 @@ pub(super) fn awaits_exit(context: Context<'_>, set: &Owner<'_>, counts: &Counts
         && pods(context, set).any(is_exiting)
 }
 
-fn pods<'a>(context: Context<'a>, set: &Owner<'_>) -> impl Iterator<Item = &'a PodEntry> + use<'a> {
+fn has_unfenced_files(context: Context<'_>, entry: &PodEntry) -> bool {
+    let pod = uncached_value_of(&entry.object);
+    let data = PodData::of(Pod(&pod), |key| Some(context.view.object(key)?.value(None)));
+    let mut volumes = data.lasting();
+    volumes.any(|volume| volume.is_written && volume.place != Place::Replicated)
+}
+
+pub(super) fn pods<'a>(
+    context: Context<'a>,
+    set: &Owner<'_>,
+) -> impl Iterator<Item = &'a PodEntry> + use<'a> {
     let cohorts = context.pods.controlled_by(set.object).into_iter();
     cohorts.flat_map(|(_, cohort)| cohort.pods())
 }

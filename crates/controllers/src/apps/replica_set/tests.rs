@@ -305,3 +305,48 @@ fn a_pod_that_turns_unready_after_the_ranking_of_a_large_set_is_still_deleted_fi
     }
     assert_eq!(h.status("rs/web", "replicas readyReplicas"), "597 597");
 }
+
+const OF_COMPOSE: &str = "label=app.kubernetes.io/managed-by:coracle-compose";
+
+#[test]
+fn a_compose_service_that_has_succeeded_is_scaled_to_zero_until_someone_starts_it() {
+    let fixture = format!(
+        "deployment/web
+         rs/web owner=deployment/web {OF_COMPOSE}
+         pod/done owner=rs/web phase=Succeeded"
+    );
+    let mut h = Harness::new(vec![Box::new(controller())], &fixture);
+    h.run_until_idle();
+    assert_eq!(h.world.field("deployment/web", "spec.replicas"), "0");
+    assert_eq!(h.world.names(&PODS), ["done"]);
+
+    h.apply("deployment/web replicas=1");
+    h.advance(MOVE_CHECK_INTERVAL);
+    assert_eq!(h.world.names(&PODS).len(), 2);
+}
+
+#[test]
+fn a_compose_service_that_exits_with_zero_on_its_deletion_is_replaced() {
+    let fixture = format!(
+        "deployment/web
+         rs/web owner=deployment/web {OF_COMPOSE}
+         pod/deleted owner=rs/web phase=Succeeded going=true"
+    );
+    let mut h = Harness::new(vec![Box::new(controller())], &fixture);
+    h.run_until_idle();
+    assert_eq!(h.world.names(&PODS).len(), 2);
+}
+
+#[test]
+fn a_set_without_a_surge_replaces_a_writer_of_unfenced_files_only_after_its_exit() {
+    let fixture = r#"node/a Ready=True
+        deployment/web spec.strategy.type=Recreate
+        rs/web owner=deployment/web
+        pod/old owner=rs/web node=a phase=Running going=true spec.volumes=[{"name":"d","hostPath":{"path":"/nas"}}] spec.containers=[{"name":"c","volumeMounts":[{"name":"d"}]}]"#;
+    let mut h = Harness::new(vec![Box::new(controller())], fixture);
+    h.run_until_idle();
+    assert_eq!(h.world.names(&PODS), ["old"]);
+    h.world.remove("pod/old");
+    h.advance(MOVE_CHECK_INTERVAL);
+    assert_eq!(h.world.names(&PODS).len(), 1);
+}

@@ -1,0 +1,93 @@
+//! How containers with data exit: in a stop, in the order of their services, and before a successor.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::container_data::{APPLY, cluster_on, coracle};
+use crate::harness::{Cluster, Docker, IMAGE, eventually};
+use crate::tests;
+
+tests! {
+    down_lets_a_bind_mount_be_saved_and_fails_if_it_has_to_kill: [Compose, Docker],
+    services_stop_in_the_reverse_order_of_their_dependencies: [Compose, Docker],
+    a_deleted_database_exits_before_its_successor_starts: [Compose, Docker],
+}
+
+/// A service that notes its start in the file `files/log`, and its exit some seconds after SIGTERM.
+fn service(name: &str, exit_seconds: u32) -> Value {
+    let on_signal = format!("sleep {exit_seconds}; echo {name}-exits >>/files/log; exit");
+    let script = format!("trap '{on_signal}' TERM; echo {name} >>/files/log; sleep 9999 & wait");
+    json!({
+        "image": IMAGE,
+        "pull_policy": "never",
+        "command": ["sh", "-c", script],
+        "volumes": ["./files:/files"],
+        "stop_grace_period": "1m",
+    })
+}
+
+#[track_caller]
+fn apply(cluster: &Cluster, services: &Value) {
+    let project = json!({"name": "default", "services": services});
+    cluster.write("compose.yaml", &project.to_string());
+    coracle(cluster, APPLY).ok();
+}
+
+fn log(cluster: &Cluster) -> Vec<String> {
+    let text = fs::read_to_string(cluster.path("files/log")).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
+}
+
+#[track_caller]
+fn until_log_has(cluster: &Cluster, count: usize) -> Vec<String> {
+    eventually("the services write their lines", || {
+        let lines = log(cluster);
+        if lines.len() >= count {
+            Ok(lines)
+        } else {
+            Err(lines)
+        }
+    })
+}
+
+fn down_lets_a_bind_mount_be_saved_and_fails_if_it_has_to_kill() {
+    let docker = Docker::new();
+    let cluster = cluster_on(&docker);
+    let mut late = service("late", 9999);
+    late["stop_grace_period"] = "1s".into();
+    apply(&cluster, &json!({"db": service("db", 12), "late": late}));
+    until_log_has(&cluster, 2);
+
+    let error = coracle(&cluster, "down").fails();
+    assert!(error.contains("the pod default/late-"), "{error}");
+    assert!(!error.contains("default/db-"), "{error}");
+    assert_eq!(log(&cluster)[2..], ["db-exits"]);
+}
+
+fn services_stop_in_the_reverse_order_of_their_dependencies() {
+    let docker = Docker::new();
+    let mut cluster = cluster_on(&docker);
+    let mut worker = service("worker", 2);
+    worker["depends_on"] = json!(["queue"]);
+    let services = json!({"queue": service("queue", 0), "worker": worker});
+
+    apply(&cluster, &services);
+    until_log_has(&cluster, 2);
+    coracle(&cluster, "delete -f compose.yaml").ok();
+    assert_eq!(log(&cluster)[2..], ["worker-exits", "queue-exits"]);
+
+    apply(&cluster, &services);
+    until_log_has(&cluster, 6);
+    assert!(cluster.signal("TERM").success(), "{}", cluster.output());
+    assert_eq!(log(&cluster)[6..], ["worker-exits", "queue-exits"]);
+}
+
+fn a_deleted_database_exits_before_its_successor_starts() {
+    let docker = Docker::new();
+    let cluster = cluster_on(&docker);
+    apply(&cluster, &json!({"db": service("db", 5)}));
+    until_log_has(&cluster, 1);
+    cluster.delete(&format!("pod/{}", cluster.names("pods")[0]));
+    assert_eq!(until_log_has(&cluster, 3), ["db", "db-exits", "db"]);
+}
