@@ -8,6 +8,7 @@ pub(crate) mod diagnosis;
 pub(crate) mod everyday;
 pub(crate) mod mistakes;
 pub(crate) mod starts;
+pub(crate) mod verdict;
 
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     cli::TESTS,
@@ -18,4 +19,5 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     everyday::TESTS,
     mistakes::TESTS,
     starts::TESTS,
+    verdict::TESTS,
 ];

@@ -10,7 +10,7 @@ const LINES_MAX: usize = 1_100;
 const MODULES_MAX: usize = 25;
 
 /// The size limit of the `coracle` crate, which holds only the embedding API and its documentation.
-const FACADE_LINES_MAX: usize = 8_000;
+const FACADE_LINES_MAX: usize = 9_000;
 
 /// Returns the root of the repository.
 pub(crate) fn root() -> &'static Path {

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
 use crate::connection::{self, Connection};
-use crate::member_options::{MemberOptions, REMEMBERED};
+use crate::member_options::{MemberOptions, resettable};
 
 pub(crate) use crate::terminal::{LogFormat, Output};
 pub(crate) use everyday::{Background, Call, Service, Shell, Status, Why};
@@ -206,7 +206,7 @@ pub(crate) struct Up {
     #[command(flatten)]
     pub(crate) background: Background,
     /// Return a remembered option to its default, as in `--reset audit-log`. Can be repeated
-    #[arg(long, value_name = "OPTION", value_delimiter = ',', value_parser = REMEMBERED, hide_possible_values = true)]
+    #[arg(long, value_name = "OPTION", value_delimiter = ',', value_parser = resettable(), hide_possible_values = true)]
     pub(crate) reset: Vec<String>,
     /// The options to remember, as text.
     #[arg(skip)]
@@ -487,7 +487,7 @@ pub(crate) struct Join {
     #[command(flatten)]
     pub(crate) background: Background,
     /// Return a remembered option to its default, as in `--reset audit-log`. Can be repeated
-    #[arg(long, value_name = "OPTION", value_delimiter = ',', value_parser = REMEMBERED, hide_possible_values = true)]
+    #[arg(long, value_name = "OPTION", value_delimiter = ',', value_parser = resettable(), hide_possible_values = true)]
     pub(crate) reset: Vec<String>,
     /// The options to remember, as text.
     #[arg(skip)]
@@ -661,6 +661,8 @@ pub(crate) struct Settings {
     pub(crate) address: Option<String>,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
+    #[command(flatten)]
+    pub(crate) backups: Backups,
 }
 
 #[derive(Debug, ClapArgs)]

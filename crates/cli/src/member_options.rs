@@ -7,10 +7,11 @@ use std::path::{Path, absolute};
 use std::{fs, io};
 
 use anyhow::{Context as _, Result, anyhow};
+use clap::builder::PossibleValuesParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args as _, FromArgMatches as _, ValueHint};
 
-use crate::args::Up;
+use crate::args::{Backups, Up};
 use crate::terminal::{note, print_line};
 use crate::{failure, full_disk, kubeconfig};
 
@@ -19,15 +20,12 @@ const FILE: &str = "options.json";
 
 /// The other options concern one command, or are part of the cluster's state. Repeating one of the
 /// latter would undo a later `coracle settings`.
-pub(crate) const REMEMBERED: [&str; 23] = [
+const REMEMBERED: [&str; 20] = [
     "allow-faults",
     "audit-log",
     "audit-log-maxbackup",
     "audit-log-maxsize",
     "audit-policy",
-    "backup-dir",
-    "backup-every",
-    "backup-keep",
     "dns",
     "dns-upstream",
     "docker",
@@ -44,6 +42,11 @@ pub(crate) const REMEMBERED: [&str; 23] = [
     "reserved-memory",
     "tls-san",
 ];
+
+/// Returns the parser of the names that `--reset` takes.
+pub(crate) fn resettable() -> PossibleValuesParser {
+    PossibleValuesParser::new(REMEMBERED.into_iter().chain([Backups::DIRECTORY_OPTION]))
+}
 
 /// The words of a command line, such as `--max-pods=200`, by the name of their option.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -135,7 +138,6 @@ pub(crate) fn restore(up: Up, data_dir: &Path) -> Result<Up> {
         options,
         allow_faults: all.allow_faults,
         audit: all.audit,
-        backups: all.backups,
         docker: all.docker,
         guest_stack: all.guest_stack,
         lan: all.lan,
@@ -192,6 +194,7 @@ pub(crate) fn words_of(argument: &Arg, matches: &ArgMatches) -> io::Result<Vec<S
     let mut words = Vec::new();
     for value in matches.get_raw(id).into_iter().flatten() {
         let value = match argument.get_value_hint() {
+            _ if name == Backups::DIRECTORY_OPTION && value == Backups::NONE => value.to_owned(),
             ValueHint::AnyPath => absolute(value)?.into_os_string(),
             _ => value.to_owned(),
         };
@@ -227,7 +230,7 @@ mod tests {
             --audit-policy /p --dns 127.0.0.1:53 --dns-upstream 127.0.0.2:53 --docker off
             --eviction-hard pid.available<9 --guest-stack 1Mi --host-network off --ingress-http off
             --ingress-https off --lan --max-pods 7 --members 3 --nodes 0 --registries /r
-            --reserved-memory 1Gi --tls-san a,b --backup-dir /b --backup-every 1h --backup-keep 2";
+            --reserved-memory 1Gi --tls-san a,b";
         let first = start(directory.path(), line);
         assert_eq!(first.options.0.len(), REMEMBERED.len());
         let second = start(directory.path(), "");

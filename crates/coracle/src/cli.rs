@@ -39,6 +39,7 @@ pub use coracle_runtime::image_volumes::{UNMOUNTED_VOLUME, mount_path, unmounted
 pub use coracle_runtime::{canonical_image_name, repository_of};
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::compile_if_child;
+pub use coracle_server::backup_schedule::check_directory as check_backup_directory;
 
 /// Sends requests to a running member of this process without a socket, as the user `admin`.
 #[derive(Debug)]
@@ -63,20 +64,6 @@ impl InProcessClient {
 /// single member in this process.
 pub fn accepts_joins(cluster: &Cluster) -> bool {
     cluster.accepts_joins()
-}
-
-/// Like [`Cluster::save_backup`], but reports what is missing instead of failing.
-pub async fn save_backup(
-    cluster: &Cluster,
-    file: &std::path::Path,
-    passphrase: Option<&str>,
-) -> Result<backup::BackupReport, Error> {
-    let saved = cluster
-        .server()
-        .save(passphrase.map(str::to_owned), true)
-        .await;
-    let stream = saved.map_err(|status| Error::api(&status))?;
-    stream.write_to(file).await
 }
 
 /// Whether this process's member is a worker, which serves no API.

@@ -1,5 +1,6 @@
 //! The embedding program's handle to a running cluster.
 
+mod backup_schedule;
 #[cfg(feature = "client")]
 mod client;
 mod diagnosis;
@@ -11,6 +12,7 @@ mod metrics;
 mod network;
 #[cfg(feature = "wasm")]
 mod plugins;
+mod status;
 pub(crate) mod target;
 mod trace;
 
@@ -379,9 +381,9 @@ impl Cluster {
     /// is given, or if the cluster has no leader. If no node can provide an image or a volume, saves
     /// the rest and fails with [`ErrorKind::NotFound`].
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
-        let missing = crate::cli::save_backup(self, file, passphrase)
-            .await?
-            .missing;
+        let server = self.server();
+        let stream = server.save(passphrase.map(str::to_owned), true).await?;
+        let missing = stream.write_to(file).await?.missing;
         if missing.is_empty() {
             return Ok(());
         }

@@ -332,7 +332,11 @@ pub mod api {
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::wasmtime;
 
-/// The health of a cluster's members. See [`Cluster::member_health`].
+/// The health of a cluster. See [`Cluster::status`] and [`Cluster::member_health`].
 pub mod health {
-    pub use coracle_why::{Member, Members, Role};
+    pub use coracle_why::{
+        BackupState, Backups, BudgetUsage, Certificate, ClusterAddress, CopyRecord, CopyState,
+        HealthSummary, Holder, Machine, Member, Members, NodePort, Overview, Problem, Role,
+        Section, UnhealthyObject, VolumeRecord, WorkloadRisk,
+    };
 }

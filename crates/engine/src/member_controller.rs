@@ -5,6 +5,7 @@
 //! step that takes its result.
 
 mod aggregator;
+mod backups;
 mod image_copies;
 mod manager;
 mod misplaced_pods;
@@ -32,6 +33,10 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 pub use self::aggregator::{Availability, SweepCall, Sweeper};
+pub use self::backups::{
+    BACKUP_SCHEDULES, BackupCall, BackupOutcome, BackupPlace, BackupPlan, BackupProgress,
+    BackupSchedule, ChangeSchedule, PlanChange, SavedBackup, ScheduleState, ScheduledBackups,
+};
 pub(crate) use self::image_copies::write_image;
 pub use self::image_copies::{
     ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Import, ImportTimes, Imports,

@@ -12,6 +12,7 @@ use coracle_store::{CodecError, Entry, Store, StoreOptions, Transaction, View, W
 use coracle_volume::{release_node_name, reset_if_unwritten};
 use serde_json::Value;
 
+use crate::member_controller::BackupSchedule;
 use crate::membership::removed_node;
 use crate::{ClusterRecord, MemberRecord, Restored, Wants};
 
@@ -152,6 +153,9 @@ pub fn restore(
     }
     change_volumes(&mut store, mark.term, reset_if_unwritten);
     give_up_clients(&mut store, mark.term, &members);
+    if let Some(suspension) = BackupSchedule::suspension(&store.view()) {
+        apply(&mut store, mark.term, vec![suspension]);
+    }
     let survivor = MemberRecord::voter(FIRST_MEMBER);
     NewCluster::begin(store, mark, &survivor, incarnation, now)
 }

@@ -200,6 +200,21 @@ impl MemberSet {
         Ok(())
     }
 
+    /// Lets a member save scheduled backups. One may be due at once, so call this after the nodes
+    /// have started, or it would lack their claims.
+    pub(crate) fn start_backups(&self, id: MemberId) {
+        let mut running = self.running.write();
+        // Neither a worker nor a cluster in memory has the key of scheduled backups.
+        if let Some(member) = running.get_mut(&id)
+            && self.process.directory.is_some()
+            && !member.server.replica.is_worker
+        {
+            let server = Arc::clone(&member.server);
+            let backups = coracle_server::backup_schedule::run(server, member.reconciler());
+            member.spawn("the backup schedule", backups);
+        }
+    }
+
     pub(crate) async fn until_bootstrapped(&self, timeout: Duration) -> ClusterResult<()> {
         let mut views = self.server().replica.views.clone();
         let late = |_| {
@@ -519,6 +534,7 @@ impl MemberSet {
         } else if let Some(node) = self.process.node_of(id) {
             start::node::until_ready(&replica, vec![node]).await;
         }
+        self.start_backups(id);
         started
     }
 

@@ -351,6 +351,9 @@ async fn complete(
         let nodes = real.chain(fake).collect();
         node::until_ready(&cluster.server().replica, nodes).await;
     }
+    for id in process.members() {
+        cluster.start_backups(id);
+    }
     if is_worker {
         // A full member's host applies the Services, and their DaemonSets find this node by its
         // labels.

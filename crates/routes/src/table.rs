@@ -5,7 +5,7 @@
 
 use coracle_api::cluster::settings::ClusterSettings;
 use coracle_key_value::VALUE_BYTES_MAX;
-use coracle_why::{Explanation, Overview, Verdicts};
+use coracle_why::{Backups, Explanation, Overview, Verdicts};
 
 use crate::payload::{Binary, Fields, Json, Manifest, NoBody, OrDefault, Payload, Pem, Wave};
 use crate::route::{Consistency, Operation, Permission, Route, Rules, Slot};
@@ -30,6 +30,9 @@ pub const UPLOAD_PIECE_BYTES_MAX: usize = 1 << 20;
 
 const TRANSFERS: Permission = Permission::Masters {
     because: "this route reaches the images and the volumes of every namespace",
+};
+const SCHEDULE: Permission = Permission::Masters {
+    because: "a schedule writes and removes backups on a member's machine",
 };
 const FAULTS: Permission = Permission::Masters {
     because: "a fault reaches the requests of every user",
@@ -101,7 +104,9 @@ routes! {
 
     // Health
 
-    /// Summarizes the health of the cluster.
+    /// Summarizes the health of the cluster, and says whether it needs attention.
+    ///
+    /// The status code is 200 whatever the verdict is.
     GetStatus: GET "/status" (StatusParameters, NoBody) -> Json<Overview> {
         permission: Permission::PerObject,
     }
@@ -419,6 +424,17 @@ routes! {
     GetBackupKey: GET "/snapshot/key" ((), NoBody) -> Json<BackupKeyFile> {
         permission: Permission::Masters { because: "a backup has the keys of the cluster" },
         consistency: Consistency::Linearizable,
+    }
+    /// Creates, changes or resumes the cluster's backup schedule, and returns it.
+    ///
+    /// The status of the cluster shows the schedule too, with its latest outcome.
+    SetBackupSchedule: PUT "/snapshot/schedule" ((), Json<ScheduleChange>) -> Json<Backups> {
+        permission: SCHEDULE,
+        body_bytes_max: Some(JSON_BYTES_MAX),
+    }
+    /// Ends the cluster's backup schedule. The saved backups stay.
+    EndBackupSchedule: DELETE "/snapshot/schedule" ((), NoBody) -> Json<Empty> {
+        permission: SCHEDULE,
     }
 
     // Fault injection

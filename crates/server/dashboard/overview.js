@@ -7,6 +7,8 @@ import { JUDGED, href, kinds } from './kinds.js';
 import { limited } from './list.js';
 import { pending } from './live.js';
 
+/** The length of the longest problem that serves as the headline, in characters. */
+const HEADLINE_MAX = 60;
 const TROUBLE_MAX = 6;
 const MACHINES_MAX = 24;
 const VOLUMES_MAX = 8;
@@ -18,24 +20,26 @@ const withTone = (collection, tone) => collection.rows.filter((row) => health(co
 export function overviewPage(scope, namespace) {
   const [pods, nodes, services] = ['pods', 'nodes', 'services'].map((id) => scope.watch(id, namespace));
   const status = scope.poll('/coracle/v1/status', namespace ? { namespace } : {});
-  const volumes = scope.poll('/coracle/v1/volumes', {});
-  const cluster = scope.poll('/coracle/v1/address', {});
   const calls = callMap(scope, namespace, services, pods);
   return scope.show(h('div'), () => {
     const members = status.value?.members;
     const unhealthy = [...withTone(pods, 'bad'), ...withTone(pods, 'wait')];
-    const replicated = (volumes.value?.volumes ?? []).filter(({ claim }) => !namespace || claim?.startsWith(`${namespace}/`));
+    const problems = status.value?.problems ?? [];
+    const replicated = status.value?.volumes ?? [];
+    const backups = status.value?.backups;
     const risks = status.value?.claimRisks ?? [];
     const atRisk = status.value?.workloadRisks ?? [];
     const failing = status.value?.failing ?? [];
-    const hosts = [cluster.value?.address, cluster.value?.name].filter(Boolean);
+    const hosts = [status.value?.address.address, status.value?.address.name].filter(Boolean);
     const totals = [
       pods.isLoaded && `${count(withTone(pods, 'good').length, 'pod')} ready${namespace && ` in ${namespace}`}.`,
       members?.summary,
       hosts.length > 0 && `Its address is ${hosts.join(' or ')}.`,
+      backups?.lastComplete && `The last complete backup is ${age(backups.lastComplete)} old.`,
     ];
     return [
-      h('div.hero', {}, h('h1', {}, headline(pods, nodes, members, failing)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
+      h('div.hero', {}, h('h1', {}, headline(status, pods, unhealthy)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
+      problems.length > 0 && section('Needs attention', h('ul.card.problems', {}, problems.map(problem))),
       unhealthy.length > 0 && section('Pods that are not healthy', trouble(pods, unhealthy, status.value?.pods?.unhealthy ?? [])),
       failing.length > 0 && section('Failing objects', failures(failing)),
       (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),
@@ -46,22 +50,18 @@ export function overviewPage(scope, namespace) {
   });
 }
 
-function headline(pods, nodes, members, failing) {
-  if (members && members.leader == null) return 'The cluster has no leader.';
-  const worst = [
-    [members?.items.filter(({ role }) => role === 'Unreachable') ?? [], 'member', 'away'],
-    [withTone(nodes, 'bad'), 'node', 'not ready'],
-    [withTone(pods, 'bad'), 'pod', 'failing'],
-    [failing.filter(({ subject }) => !subject.startsWith('service/')), 'workload', 'failing'],
-    [failing, 'Service', 'failing'],
-    [withTone(pods, 'wait'), 'pod', 'not ready yet'],
-  ].find(([items]) => items.length);
-  if (worst) {
-    const [{ length }, noun, state] = worst;
-    return `${count(length, noun)} ${length === 1 ? 'is' : 'are'} ${state}.`;
-  }
-  if (!pods.isLoaded || pods.error) return 'Overview';
+/** The verdict is the server's. Only a cluster that needs no attention is described from its pods. */
+function headline(status, pods, unhealthy) {
+  if (status.error) return 'The status cannot be read.';
+  const [first] = status.value?.problems ?? [];
+  if (first) return first.message.length <= HEADLINE_MAX ? first.message : 'The cluster needs attention.';
+  if (!status.isLoaded || !pods.isLoaded || pods.error) return 'Overview';
+  if (unhealthy.length) return `${count(unhealthy.length, 'pod')} ${unhealthy.length === 1 ? 'is' : 'are'} not ready.`;
   return pods.rows.length ? 'All pods are ready.' : 'No pod runs here.';
+}
+
+function problem({ section, message }, index) {
+  return h('li.moment', { 'data-key': `${section}/${index}`, 'data-section': section }, dot('bad'), h('div', {}, message));
 }
 
 function trouble(pods, rows, causes) {

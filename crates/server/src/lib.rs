@@ -12,11 +12,13 @@
 //! | `admit`, `peer_routes`, `workers` | the routes for joining machines, for other members and for workers |
 //! | `databases` | the SQLite databases of pods, and the routes of `coracle sql` |
 //! | `member_health`, `lan` | the facts behind `coracle status`, and the routes about the local network |
+//! | `backup_schedule` | the files of scheduled backups, and the requests that change the schedule |
 //! | `history` | a day of measurements for the dashboard's plots |
 
 pub mod admit;
 pub mod api_server;
 pub mod audit;
+pub mod backup_schedule;
 #[cfg(feature = "sqlite")]
 pub mod databases;
 #[cfg(not(feature = "sqlite"))]

@@ -37,8 +37,9 @@ pub use members::{Member, Members, Role};
 #[doc(hidden)]
 pub use node::{container_failure, fuse_failure};
 pub use overview::{
-    BudgetUsage, Certificate, HealthSummary, Holder, Machine, NodePort, Overview, UnhealthyObject,
-    overview,
+    BackupState, Backups, BudgetUsage, Certificate, ClusterAddress, CopyRecord, CopyState,
+    HealthSummary, Holder, Machine, NodePort, Observations, Overview, Problem, Section,
+    UnhealthyObject, VolumeRecord, overview,
 };
 pub use survival::WorkloadRisk;
 #[doc(hidden)]

@@ -1,6 +1,10 @@
 //! A summary of a cluster that fits on one screen.
 
-use std::collections::BTreeMap;
+mod backups;
+mod problems;
+mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api::resources::{
@@ -8,10 +12,13 @@ use coracle_api::resources::{
 };
 use coracle_api::typed::{AnyObject, Service};
 use coracle_api::{Fields, Object, ObjectKey};
-use coracle_base::Timestamp;
+use coracle_base::{OrderBy as _, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::backups::{BackupState, Backups};
+pub use self::problems::{Problem, Section};
+pub use self::volumes::{CopyRecord, CopyState, VolumeRecord};
 use crate::explanation::find;
 use crate::value::{namespace, title};
 use crate::verdicts::{ABOVE_PODS, EXAMINED_MAX, Examined, unhealthy};
@@ -23,17 +30,26 @@ const UNHEALTHY_MAX: usize = 10;
 /// The maximum number of node ports that an overview lists.
 const PORTS_MAX: usize = 100;
 
-/// A summary of a cluster's health.
+/// A summary of a cluster's health, and the verdict on it.
 ///
-/// A section is `None` if the caller may not read it. Times are in RFC 3339 format.
+/// A section that could not be read is `None`, and `unread` says why. Times are in RFC 3339 format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Overview {
+    /// The verdict: whether there are any `problems`. `coracle status` then exits with 3.
+    #[serde(rename = "needsAttention")]
+    pub needs_attention: bool,
+    /// What needs attention, with up to ten problems for each section. Likely causes come before
+    /// their effects. A risk is no problem, but a section that could not be read is one.
+    pub problems: Vec<Problem>,
     /// When the overview was created.
     pub now: String,
     /// The Coracle version of the responding member.
     pub version: String,
     /// When the cluster was created.
     pub created: Option<String>,
+    /// How clients reach the cluster.
+    pub address: ClusterAddress,
     /// The members and their roles.
     pub members: Option<Members>,
     /// The machine of the responding member.
@@ -54,10 +70,42 @@ pub struct Overview {
     /// empty for a cluster with one member, and if `unread` names a reason.
     #[serde(default, rename = "workloadRisks")]
     pub workload_risks: Vec<WorkloadRisk>,
-    /// The first hundred node ports.
+    /// The replicated volumes with the live state of their copies, those with a problem first.
+    pub volumes: Option<Vec<VolumeRecord>>,
+    /// The scheduled backups. This is also `None` if the cluster has no schedule.
+    pub backups: Option<Backups>,
+    /// The first hundred node ports, the closed ones first.
     pub services: Vec<NodePort>,
     /// The sources that could not be read, each with the reason.
     pub unread: Vec<String>,
+}
+
+/// What only the driver can find out for an overview, because it is in no object that a caller can
+/// list.
+#[derive(Debug)]
+pub struct Observations {
+    pub address: ClusterAddress,
+    /// `None` if the caller may not read the members.
+    pub machine: Option<Machine>,
+    /// `None` if the caller may not list the volumes.
+    pub volumes: Option<Vec<VolumeRecord>>,
+    /// `None` if there is no schedule, or if the caller may not read the members.
+    pub backups: Option<Backups>,
+    /// The TCP ports that the member has opened for Services, or `None` if it is to open none.
+    pub open_ports: Option<BTreeSet<u16>>,
+    /// What could not be read for a reason other than permissions, each with that reason.
+    pub failed_reads: Vec<String>,
+}
+
+/// How clients reach a cluster, whichever of its machines are running.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ClusterAddress {
+    /// The name under `.local`, if the cluster has several machines in a local network.
+    pub name: Option<String>,
+    /// The shared address, if one is set.
+    pub address: Option<String>,
+    /// The id of the member that holds the shared address, if the responding member knows of one.
+    pub holder: Option<u64>,
 }
 
 /// The machine of one member.
@@ -123,6 +171,7 @@ pub struct Certificate {
 
 /// The health of all objects of a kind.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct HealthSummary {
     /// The number of objects.
     pub total: usize,
@@ -132,12 +181,16 @@ pub struct HealthSummary {
     /// ended pod of a healthy workload does not count.
     #[serde(default, rename = "needsAttention")]
     pub needs_attention: bool,
+    /// How many have failed, among the first 500 unhealthy ones.
+    #[serde(default)]
+    pub failing: usize,
     /// Ten of the unhealthy objects. If any needs attention, one of these does.
     pub unhealthy: Vec<UnhealthyObject>,
 }
 
 /// An unhealthy object.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct UnhealthyObject {
     /// The object's kind and name, such as `pod/web`.
     pub subject: String,
@@ -147,6 +200,7 @@ pub struct UnhealthyObject {
     pub cause: String,
     /// The log of the last crash, which the driver should read for [`Self::quote`].
     #[serde(skip)]
+    #[doc(hidden)]
     pub wanted: Option<Log>,
 }
 
@@ -163,6 +217,7 @@ impl UnhealthyObject {
 
     /// Recomputes the cause from an [`AuthorizedView`] that includes the wanted log, so that it can
     /// quote the log.
+    #[doc(hidden)]
     pub fn quote(&mut self, view: &AuthorizedView<'_>) {
         if let (Some(namespace), Some(log)) = (&self.namespace, &self.wanted)
             && let Ok(Some(pod)) = view.object(PODS, namespace, &log.pod)
@@ -175,6 +230,7 @@ impl UnhealthyObject {
 /// A port that a Service exposes on every node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct NodePort {
     /// The Service's namespace.
     pub namespace: String,
@@ -185,11 +241,57 @@ pub struct NodePort {
     /// The port number on the nodes.
     #[serde(rename = "nodePort")]
     pub port: u16,
+    /// Whether the responding member has failed to open this TCP port. Another program may have it.
+    pub is_closed: bool,
 }
 
-/// Summarizes the cluster. Pods and Services come from `namespace`, or from all namespaces if it is
-/// empty.
-pub fn overview(view: &AuthorizedView<'_>, namespace: &str, machine: Option<Machine>) -> Overview {
+/// Summarizes the cluster, and judges it. Pods, Services and volumes come from `namespace`, or from
+/// all namespaces if it is empty.
+pub fn overview(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) -> Overview {
+    let mut gaps = Vec::from_iter(forbidden_sections(view, namespace, &observed));
+    for failure in &observed.failed_reads {
+        view.skip(failure.clone());
+        gaps.push(failure.clone());
+    }
+    let mut overview = sections(view, namespace, observed);
+    overview.problems = problems::of(&overview, &gaps, view.now);
+    overview.needs_attention = !overview.problems.is_empty();
+    overview
+}
+
+/// Names the sections that the verdict needs, and that the caller may not read.
+///
+/// A question about one namespace does not need the cluster-wide ones. Otherwise a teammate with
+/// permissions in that namespace would never see a success.
+fn forbidden_sections(
+    view: &AuthorizedView<'_>,
+    namespace: &str,
+    observed: &Observations,
+) -> Option<String> {
+    let mut forbidden = Vec::new();
+    for (section, is_read) in [
+        ("members, disks and backups", view.members.is_some()),
+        ("replicated volumes", observed.volumes.is_some()),
+    ] {
+        if !is_read {
+            view.skip(format!("{section}: forbidden"));
+            forbidden.extend(namespace.is_empty().then(|| section.to_owned()));
+        }
+    }
+    let mut lists = vec![PODS];
+    // Without the pods, none of these is examined anyway.
+    if view.may_list(PODS, namespace) {
+        lists.extend(ABOVE_PODS);
+        lists.extend([INGRESSES, PERSISTENT_VOLUME_CLAIMS]);
+    }
+    lists.extend(namespace.is_empty().then_some(NODES));
+    lists.retain(|resource| !view.may_list(resource.clone(), namespace));
+    forbidden.extend(lists.iter().map(|list| list.resource.to_string()));
+    (!forbidden.is_empty()).then(|| format!("{}: forbidden", forbidden.join("; ")))
+}
+
+/// Returns an overview without its verdict.
+fn sections(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) -> Overview {
     // The cluster is as old as its `kube-system` namespace.
     let system = view
         .object(NAMESPACES, "", "kube-system")
@@ -197,6 +299,17 @@ pub fn overview(view: &AuthorizedView<'_>, namespace: &str, machine: Option<Mach
         .unwrap_or_default();
     let is_healthy = |node: &Object| find(view, &to_json(node)).verdict == Verdict::Healthy;
     let services = view.list(SERVICES, namespace).unwrap_or_default();
+    let mut ports: Vec<NodePort> = services
+        .iter()
+        .flat_map(|service| node_ports(service, observed.open_ports.as_ref()))
+        .collect();
+    ports.order_by_key(|port| !port.is_closed);
+    ports.truncate(PORTS_MAX);
+    let mut volumes = observed.volumes;
+    if let Some(volumes) = &mut volumes {
+        volumes.retain(|volume| volume.is_in(namespace));
+        volumes.order_by_key(|volume| volume.problem().is_none());
+    }
     let mut members = view.members.cloned();
     let mut claim_risks = Vec::new();
     let mut workload_risks = Vec::new();
@@ -213,16 +326,19 @@ pub fn overview(view: &AuthorizedView<'_>, namespace: &str, machine: Option<Mach
         workload_risks = workloads.unwrap_or_default();
     }
     Overview {
+        needs_attention: false,
+        problems: Vec::new(),
         now: view.now.rfc3339(),
         version: env!("CARGO_PKG_VERSION").into(),
         created: AnyObject(&system)
             .metadata()
             .creation_timestamp()
             .map(Timestamp::rfc3339),
+        address: observed.address,
         members,
         claim_risks,
         workload_risks,
-        machine,
+        machine: observed.machine,
         nodes: view
             .list(NODES, "")
             .ok()
@@ -232,11 +348,9 @@ pub fn overview(view: &AuthorizedView<'_>, namespace: &str, machine: Option<Mach
             .ok()
             .map(|pods| summarize(view, pods, |pod| pod::is_healthy(view, pod))),
         failing: failing(view, namespace),
-        services: services
-            .iter()
-            .flat_map(|service| node_ports(service))
-            .take(PORTS_MAX)
-            .collect(),
+        volumes,
+        backups: observed.backups,
+        services: ports,
         unread: view.unread(),
     }
 }
@@ -248,8 +362,11 @@ fn summarize(
 ) -> HealthSummary {
     let total = objects.len();
     objects.retain(|object| !is_healthy(object));
-    let failed = first_failed(view, &objects);
-    if let Some(hidden) = failed.filter(|index| *index >= UNHEALTHY_MAX) {
+    let failed = failed_indexes(view, &objects);
+    // One that is beyond the limit needs attention too, because it may have failed.
+    let unexamined = (objects.len() > EXAMINED_MAX).then_some(EXAMINED_MAX);
+    let first_failed = failed.first().copied().or(unexamined);
+    if let Some(hidden) = first_failed.filter(|index| *index >= UNHEALTHY_MAX) {
         objects.swap(0, hidden);
     }
     let unhealthy = objects.iter().take(UNHEALTHY_MAX).map(|object| {
@@ -260,14 +377,14 @@ fn summarize(
     HealthSummary {
         total,
         healthy: total - objects.len(),
-        needs_attention: failed.is_some(),
+        needs_attention: first_failed.is_some(),
+        failing: failed.len(),
         unhealthy: unhealthy.collect(),
     }
 }
 
-/// Returns the index of the first of these unhealthy nodes or pods that needs attention. One that
-/// is beyond the limit counts as such, because it may have failed.
-fn first_failed(view: &AuthorizedView<'_>, objects: &[&Arc<Object>]) -> Option<usize> {
+/// Returns the indexes of those unhealthy nodes or pods that have failed, among the examined ones.
+fn failed_indexes(view: &AuthorizedView<'_>, objects: &[&Arc<Object>]) -> Vec<usize> {
     let has_failed = |object: &Value| {
         matches!(
             find(view, object).verdict,
@@ -281,13 +398,14 @@ fn first_failed(view: &AuthorizedView<'_>, objects: &[&Arc<Object>]) -> Option<u
         }
     };
     let mut workloads = BTreeMap::new();
-    let failed = objects.iter().take(EXAMINED_MAX).position(|object| {
+    let failed = (0..objects.len().min(EXAMINED_MAX)).filter(|index| {
+        let object = objects[*index];
         let is_left_over = object.is_terminating() || object.attribute("status.phase") == "Failed";
         let workload = workloads.entry(view.workload_key(object));
         let is_replaced = is_left_over && *workload.or_insert_with_key(has_recovered);
         !is_replaced && has_failed(&to_json(object))
     });
-    failed.or((objects.len() > EXAMINED_MAX).then_some(EXAMINED_MAX))
+    failed.collect()
 }
 
 /// Returns the failures that the summary of the pods does not show, such as a wrong `targetPort` or
@@ -338,17 +456,19 @@ fn failing(view: &AuthorizedView<'_>, namespace: &str) -> Vec<UnhealthyObject> {
         .collect()
 }
 
-fn node_ports(service: &Object) -> Vec<NodePort> {
+fn node_ports(service: &Object, open: Option<&BTreeSet<u16>>) -> Vec<NodePort> {
     let key = service.key();
     let service = service.fields(Fields::Only(&[("spec", Fields::All)]));
     let ports = Service(&service).spec().ports().filter_map(|port| {
         let namespace = key.namespace.to_string();
         let name = key.name.to_string();
+        let number: u16 = port.node_port().try_into().ok().filter(|port| *port > 0)?;
         Some(NodePort {
             namespace,
             name,
             protocol: port.protocol().into(),
-            port: port.node_port().try_into().ok().filter(|port| *port > 0)?,
+            port: number,
+            is_closed: port.protocol() == "TCP" && open.is_some_and(|open| !open.contains(&number)),
         })
     });
     ports.collect()

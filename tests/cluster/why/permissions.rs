@@ -1,6 +1,6 @@
 //! An explanation contains only what the caller may read.
 
-use coracle_why::{Explanation, Overview, Verdicts};
+use coracle_why::{Explanation, Overview, Section, Verdicts};
 
 use super::{after_a_wrong_password, fetch_json, object};
 
@@ -94,4 +94,47 @@ async fn each_fact_needs_the_callers_own_permission() {
             .unwrap_err(),
         400
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_section_that_the_question_needs_and_the_caller_may_not_read_is_a_problem() {
+    let cluster = after_a_wrong_password().await;
+    let binding = "roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: view}, subjects: [{kind: User, name: jane}]";
+    let binding = object("rbac.authorization.k8s.io/v1/ClusterRoleBinding", binding);
+    cluster.apply(&binding).await.unwrap();
+    let status = async |user, path: &str| {
+        let status: Overview = fetch_json(&cluster, Some(user), path).await.unwrap();
+        let sections: Vec<_> = status.problems.iter().map(|it| it.section).collect();
+        assert_eq!(status.needs_attention, !sections.is_empty());
+        (sections, status.unread.join("\n"))
+    };
+
+    let (sections, unread) = status("jane", "status").await;
+    assert_eq!(sections, [Section::Pods, Section::NotRead]);
+    assert!(unread.contains("backups: forbidden"), "{unread}");
+
+    // The members are not part of a question about one namespace, but its pods are.
+    let (sections, unread) = status("jane", "status?namespace=kube-public").await;
+    assert_eq!(sections, []);
+    assert!(unread.contains("backups: forbidden"), "{unread}");
+    let (sections, _) = status("joe", "status?namespace=kube-public").await;
+    assert_eq!(sections, [Section::NotRead]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_library_reports_a_lost_majority_and_fails_once_it_has_stopped() {
+    let builder = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual);
+    let cluster = builder.members(3).start().await.unwrap();
+    assert_eq!(cluster.status().await.unwrap().problems, []);
+
+    for id in [2, 3] {
+        cluster.member(id).kill();
+    }
+    let problems = cluster.status().await.unwrap().problems;
+    assert_eq!(problems[0].section, Section::Members);
+    assert_eq!(problems.last().unwrap().section, Section::NotRead);
+
+    cluster.shutdown().await.unwrap();
+    let error = cluster.status().await.unwrap_err();
+    assert_eq!(error.kind(), coracle::ErrorKind::Stopped);
 }

@@ -1,12 +1,13 @@
 //! Where backups go, their key, their schedule, and the restore of one namespace.
 
 use std::fs;
+use std::path::Path;
 use std::process::Stdio;
 
 use serde_json::json;
 
 use super::kept_files::{local_claim, until_kept};
-use crate::harness::machines::token;
+use crate::harness::machines::{self, token};
 use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, program};
 use crate::tests;
 
@@ -19,6 +20,9 @@ tests! {
     one_key_opens_the_backups_of_all_members_and_a_stolen_one_opens_no_later_backup: [Members(2)],
     a_backup_that_lacks_a_claim_fails_on_any_machine_and_restores_no_empty_claim: [WasmTargets],
     scheduled_backups_are_pruned_and_a_lost_directory_is_reported: [],
+    the_schedule_outlives_its_member_and_every_member_reports_it: [Members(3)],
+    a_restore_drill_leaves_the_scheduled_backups_of_the_real_cluster_alone: [Members(2)],
+    only_an_administrator_can_schedule_backups_and_only_in_a_safe_directory: [],
     no_command_creates_the_directory_of_its_output_file: [],
     a_dash_is_standard_output: [],
     a_machine_can_join_a_cluster_that_was_restored_under_another_name: [Members(2)],
@@ -319,7 +323,7 @@ fn scheduled_backups_are_pruned_and_a_lost_directory_is_reported() {
             }
         })
     };
-    let status = until_status(&cluster, |it| it.contains("the last backup failed"));
+    let status = until_status(&cluster, |it| it.contains("The last backup failed"));
     run(&cluster, "status").needs_attention("Backups");
     check_has(&status, "last complete one");
     assert!(!directory.exists());
@@ -327,6 +331,126 @@ fn scheduled_backups_are_pruned_and_a_lost_directory_is_reported() {
     cluster.signal("TERM");
     cluster.start(&["--listen", &address, "--reset", "backup-dir"]);
     until_status(&cluster, |it| !it.contains("Backups"));
+}
+
+const SCHEDULE: &str = "/coracle/v1/snapshot/schedule";
+
+/// Returns the names of the complete backups in a directory, in order.
+fn complete_backups(directory: &Path) -> Vec<String> {
+    let mut names: Vec<String> = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .filter(|name| name.ends_with("Z.backup"))
+        .collect();
+    names.sort();
+    names
+}
+
+/// Waits until `status` prints a text, and returns how it has ended.
+#[track_caller]
+fn until_status_has(cluster: &Cluster, text: &str) -> CommandOutput {
+    eventually(&format!("the status has {text:?}"), || {
+        let status = run(cluster, "status");
+        if status.stdout.contains(text) {
+            Ok(status)
+        } else {
+            Err(status)
+        }
+    })
+}
+
+fn the_schedule_outlives_its_member_and_every_member_reports_it() {
+    let [a, b, c] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
+    let directory = a.path("nas");
+    fs::create_dir(&directory).unwrap();
+    let schedule = json!({"directory": directory, "everySeconds": 1, "keep": 1});
+    let set = c.http().json("PUT", SCHEDULE, &schedule).ok().json();
+    assert_eq!(set["member"], "c");
+    until_status_has(&a, "last complete one");
+
+    fs::rename(&directory, a.path("unplugged")).unwrap();
+    for member in [&a, &b, &c] {
+        until_status_has(member, "The last backup failed").needs_attention("Backups");
+    }
+
+    run(&a, "members remove c").ok();
+    for member in [&a, &b] {
+        let text = "No backups are being made: c was removed";
+        until_status_has(member, text).needs_attention("Backups");
+    }
+
+    fs::rename(a.path("unplugged"), &directory).unwrap();
+    b.wait("another member has saved", "/coracle/v1/status", |status| {
+        let backups = &status["backups"];
+        backups["member"] != "c" && backups["lastComplete"].is_string()
+    });
+    let status = run(&b, "status");
+    assert!(!status.stderr.contains("Backups"), "{status:?}");
+    let names = complete_backups(&directory);
+    assert!(names.iter().any(|it| !it.starts_with("c-")), "{names:?}");
+}
+
+fn a_restore_drill_leaves_the_scheduled_backups_of_the_real_cluster_alone() {
+    let real = cluster_on_node_a();
+    let directory = real.path("nas");
+    fs::create_dir(&directory).unwrap();
+    let nas = directory.display();
+    let schedule = format!("settings --backup-dir {nas} --backup-keep 1");
+    check_has(&run(&real, &schedule).ok(), "every 12h, and keeps 1");
+    until_status_has(&real, "last complete one");
+    let originals = complete_backups(&directory);
+    let status = real.get("/coracle/v1/status");
+    let key = status["backups"]["keyFile"].as_str().unwrap();
+
+    // The copy has the same member's name, and sees the same directory.
+    let mut drill = Cluster::not_started();
+    let file = directory.join(&originals[0]);
+    let restore = format!("snapshot restore {} --data-dir data", file.display());
+    run(&drill, &format!("{restore} --key-file {key}")).ok();
+    drill.start(&["--name", "a", "--listen", &format!("{}:0", drill.ip())]);
+    let status = run(&drill, "status").needs_attention("Backups");
+    check_has(&status, "No backups are being made");
+    assert_eq!(complete_backups(&directory), originals);
+
+    let (_, advice) = status.split_once("directory: coracle ").unwrap();
+    let advice = advice.lines().next().unwrap();
+    run(&drill, &advice.replace("DIR", &nas.to_string())).ok();
+    let status = until_status_has(&drill, "last complete one");
+    assert!(!status.stderr.contains("Backups"), "{status:?}");
+    let names = complete_backups(&directory);
+    assert_eq!(names.len(), 2, "{names:?}");
+    assert!(names.contains(&originals[0]), "{names:?}");
+
+    run(&drill, "settings --backup-dir none").ok();
+    assert!(!run(&drill, "status").reported().contains("Backups"));
+}
+
+fn only_an_administrator_can_schedule_backups_and_only_in_a_safe_directory() {
+    let cluster = Cluster::up();
+    for (change, reason) in [
+        (json!({"keep": 3}), "needs a directory"),
+        (json!({"directory": "nas"}), "absolute path"),
+        (json!({"directory": cluster.path("nas")}), "no directory"),
+        (json!({"directory": cluster.data_dir()}), "inside the data"),
+        (json!({"folder": "/"}), "unknown field"),
+    ] {
+        let response = cluster.http().json("PUT", SCHEDULE, &change);
+        assert_eq!(response.code, 400, "{change}");
+        check_has(&response.text, reason);
+    }
+
+    // Even a role that allows every request is not enough.
+    run(&cluster, "user add jane").ok();
+    let binding = json!({
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "User", "name": "jane"}],
+    });
+    cluster.create("clusterrolebinding/jane", binding);
+    for directory in [".", "none"] {
+        let line = format!("settings --kubeconfig jane.kubeconfig --backup-dir {directory}");
+        check_has(&run(&cluster, &line).fails(), "system:masters");
+    }
+    assert!(cluster.get("/coracle/v1/status")["backups"].is_null());
 }
 
 fn no_command_creates_the_directory_of_its_output_file() {

@@ -81,6 +81,15 @@ impl Embedded {
         self.address.ip
     }
 
+    /// Runs a call of the library to completion.
+    pub(crate) fn block_on<T>(&self, call: impl Future<Output = T>) -> T {
+        let (_, runtime) = self
+            .running
+            .as_ref()
+            .expect("it runs as long as this value lives");
+        runtime.block_on(call)
+    }
+
     pub(crate) fn cluster(&self) -> &coracle::Cluster {
         let (cluster, _) = self
             .running

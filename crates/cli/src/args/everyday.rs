@@ -91,6 +91,13 @@ pub(crate) struct Background {
     pub(crate) require_data: bool,
 }
 
+impl Background {
+    /// Whether a service manager has started this process.
+    pub(crate) fn is_service(self) -> bool {
+        self.unattended && !self.detach
+    }
+}
+
 /// A shell that completion scripts are available for.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Shell {

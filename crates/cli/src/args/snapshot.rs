@@ -1,6 +1,6 @@
-//! The arguments of `coracle snapshot`, and a member's options for scheduled backups.
+//! The arguments of `coracle snapshot`, and the options of scheduled backups.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
@@ -91,13 +91,29 @@ pub(crate) enum Existing {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Backups")]
 pub(crate) struct Backups {
-    /// Save backups of the whole cluster in this directory, which must exist
+    /// Let this member save the cluster's backups in this directory, which must exist. The cluster
+    /// keeps the schedule until it is given `none`
     #[arg(id = "backup_dir", long = "backup-dir", value_name = "DIR")]
     pub(crate) directory: Option<PathBuf>,
     /// The time between backups. Defaults to 12h
     #[arg(id = "backup_every", long = "backup-every", value_name = "TIME", value_parser = seconds)]
     pub(crate) every_seconds: Option<u64>,
     /// How many complete backups to keep. Defaults to 5
-    #[arg(id = "backup_keep", long = "backup-keep", value_name = "N")]
-    pub(crate) keep: Option<std::num::NonZeroUsize>,
+    #[arg(id = "backup_keep", long = "backup-keep", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keep: Option<u64>,
+}
+
+impl Backups {
+    /// The option whose `--reset` ends the schedule.
+    pub(crate) const DIRECTORY_OPTION: &str = "backup-dir";
+    /// The value of that option that ends the schedule.
+    pub(crate) const NONE: &str = "none";
+
+    pub(crate) fn are_given(&self) -> bool {
+        self.directory.is_some() || self.every_seconds.is_some() || self.keep.is_some()
+    }
+
+    pub(crate) fn end_the_schedule(&self) -> bool {
+        self.directory.as_deref() == Some(Path::new(Self::NONE))
+    }
 }

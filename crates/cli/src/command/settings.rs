@@ -8,6 +8,7 @@ use coracle_routes::table::{ChangeSettings, GetSettings};
 use coracle_routes::types::SettingsChange;
 use indicatif::HumanBytes;
 
+use super::snapshot::schedule;
 use super::volume::kept::confirm_retention;
 use crate::args::Settings;
 use crate::connection;
@@ -44,7 +45,11 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
             }
         }),
     };
+    schedule::apply(&connection, &args.backups).await?;
     let settings = if change == SettingsChange::default() {
+        if args.backups.are_given() {
+            return Ok(());
+        }
         connection.call(GetSettings, &(), &()).await?
     } else {
         connection.call(ChangeSettings, &(), &change).await?

@@ -3,7 +3,6 @@
 
 mod namespace;
 mod objects;
-pub(super) mod record;
 pub(super) mod schedule;
 
 use std::fs;

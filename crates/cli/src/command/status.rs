@@ -1,20 +1,20 @@
-//! `coracle status`, a one-screen overview of the cluster, and `coracle version`.
+//! `coracle status`, which prints a member's overview of the cluster and exits with its verdict, and
+//! `coracle version`.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use coracle::cli::shell_word;
-use coracle_base::Timestamp;
-use coracle_routes::table::{GetStatus, ListPorts, ListVolumes};
-use coracle_routes::types::{ClusterAddress, CopyState, OpenPorts, StatusParameters, VolumeList};
+use coracle_base::human_duration;
+use coracle_routes::table::GetStatus;
+use coracle_routes::types::StatusParameters;
 use coracle_why::{
-    BudgetUsage, HealthSummary, Machine, Members, NodePort, Overview, Role, UnhealthyObject,
-    WorkloadRisk, relative,
+    BackupState, Backups, BudgetUsage, ClusterAddress, HealthSummary, Machine, Members, Overview,
+    Role, Section, UnhealthyObject, VolumeRecord, WorkloadRisk, relative,
 };
 use indicatif::HumanBytes;
 
-use super::snapshot::record;
 use super::volume::replicated;
 use crate::args::{ClusterSelector, Status};
 use crate::connection::{self, Connection};
@@ -28,15 +28,11 @@ const VOLUMES_SHOWN: usize = 8;
 /// The maximum number of risks shown without `--all`, and of workloads for each.
 const RISKS_SHOWN: usize = 8;
 const SUBJECTS_SHOWN: usize = 3;
-/// A certificate needs attention for this long before it expires.
-const EXPIRY_NOTICE: Duration = Duration::from_hours(7 * 24);
 /// Codes 1 and 2 mean that there is no status, and that the arguments are invalid.
 const NEEDS_ATTENTION: WithExitCode = WithExitCode {
     code: 3,
     message: "the cluster needs attention",
 };
-/// A disk gets a warning if its free space is less than its size divided by this.
-const DISK_LOW_DIVISOR: u64 = 20;
 /// How long `version` waits for a cluster.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -65,104 +61,16 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         print_documents(output, &[serde_json::from_slice(response.body())?]);
     }
     let overview = connection::decode::<GetStatus>(response)?;
-    let report = Report {
-        volumes: connection
-            .call(ListVolumes, &(), &())
-            .await
-            .unwrap_or_default(),
-        backups: record::summary(&connection, overview.members.as_ref(), &overview.now).await,
-        open: connection.call(ListPorts, &(), &()).await.ok(),
-        cluster: super::address::of(&connection).await,
-        overview,
-    };
-    let concerns = report.concerns();
     if status.output.is_none() {
-        print(&connection, &status, report);
+        print(&connection, &status, &overview);
     }
-    if concerns.is_empty() {
+    if !overview.needs_attention {
         return Ok(());
     }
-    Err(anyhow!("see {}", concerns.join(", ")).context(NEEDS_ATTENTION))
-}
-
-/// All that the command shows. A part that the caller may not read is empty.
-struct Report {
-    overview: Overview,
-    volumes: VolumeList,
-    backups: record::Summary,
-    open: Option<OpenPorts>,
-    cluster: ClusterAddress,
-}
-
-impl Report {
-    /// Returns the titles of the sections that need attention. A risk does not count, because an
-    /// owner who accepts it would never see a success again.
-    fn concerns(&self) -> Vec<&'static str> {
-        let overview = &self.overview;
-        let machine = overview.machine.as_ref();
-        let members = overview.members.as_ref().is_some_and(|members| {
-            let is_any_away = members.items.iter().any(|it| it.role == Role::Unreachable);
-            is_any_away || members.leader.is_none() || !members.warnings.is_empty()
-        });
-        let volumes = self.volumes.volumes.iter().any(|volume| {
-            use CopyState::{Lost, Stalled, Stopped, Unreachable};
-            let mut states = volume.copies.iter().map(|copy| copy.state);
-            volume.outage.is_some()
-                || states.any(|it| matches!(it, Lost | Stalled | Stopped | Unreachable))
-        });
-        let mut ports = overview.services.iter();
-        let mut certificates = machine.iter().flat_map(|machine| &machine.certificates);
-        let sections = [
-            (
-                "Address",
-                self.cluster.address.is_some() && self.cluster.holder.is_none(),
-            ),
-            ("Members", members),
-            ("Nodes", overview.nodes.iter().any(|it| it.needs_attention)),
-            ("Pods", overview.pods.iter().any(|it| it.needs_attention)),
-            ("Failing", !overview.failing.is_empty()),
-            ("Volumes", volumes),
-            ("Backups", self.backups.needs_attention),
-            (
-                "Services",
-                ports.any(|it| is_closed(it, self.open.as_ref())),
-            ),
-            ("Data", machine.is_some_and(is_disk_low)),
-            ("Store", machine.is_some_and(is_store_full)),
-            (
-                "Certificates",
-                certificates.any(|it| is_soon(&it.expires, &overview.now)),
-            ),
-            // Without the pods, a success would mean nothing.
-            ("Not read", overview.pods.is_none()),
-        ];
-        let sections = sections.into_iter();
-        sections
-            .filter_map(|(title, is_concern)| is_concern.then_some(title))
-            .collect()
-    }
-}
-
-fn is_closed(port: &NodePort, open: Option<&OpenPorts>) -> bool {
-    port.protocol == "TCP" && open.is_some_and(|open| !open.tcp.contains(&port.port))
-}
-
-fn is_disk_low(machine: &Machine) -> bool {
-    let space = machine.disk_free_bytes.zip(machine.disk_bytes);
-    space.is_some_and(|(free, all)| free < all / DISK_LOW_DIVISOR)
-}
-
-fn is_store_full(machine: &Machine) -> bool {
-    machine
-        .store_quota_bytes
-        .is_some_and(|quota| machine.store_bytes >= quota)
-}
-
-fn is_soon(expiry: &str, now: &str) -> bool {
-    let times = Timestamp::parse(expiry)
-        .ok()
-        .zip(Timestamp::parse(now).ok());
-    times.is_some_and(|(expiry, now)| expiry.saturating_since(now) < EXPIRY_NOTICE)
+    let problems = overview.problems.iter();
+    let mut sections: Vec<String> = problems.map(|it| it.section.to_string()).collect();
+    sections.dedup();
+    Err(anyhow!("see {}", sections.join(", ")).context(NEEDS_ATTENTION))
 }
 
 /// One namespace may use only a share of a budget, so it runs short well before the limit.
@@ -170,56 +78,55 @@ fn is_short(budget: &BudgetUsage) -> bool {
     budget.waiting > 0 || budget.used > budget.limit / 2
 }
 
-fn print(connection: &Connection, status: &Status, report: Report) {
+fn print(connection: &Connection, status: &Status, overview: &Overview) {
     let Overview {
         now,
         version,
-        created,
-        members,
-        machine,
+        address,
         nodes,
         pods,
         failing,
-        claim_risks,
-        workload_risks,
-        mut services,
-        unread,
-    } = report.overview;
-    let created = created
-        .map(|created| format!(", created {}", relative(&created, &now)))
-        .unwrap_or_default();
+        ..
+    } = overview;
+    let members = overview.members.as_ref();
+    let machine = overview.machine.as_ref();
+    // In the other sections, the details already say what is wrong.
+    let with_problems = |title: Section, mut lines: Vec<String>| {
+        let problems = overview.problems.iter().filter(|it| it.section == title);
+        lines.extend(problems.map(|problem| paint(Tone::Bad, &problem.message)));
+        section(&title.to_string(), lines);
+    };
+    let created = overview.created.as_ref();
+    let created = created.map(|created| format!(", created {}", relative(created, now)));
     section(
         "Cluster",
         [format!(
-            "Coracle {version} at {}{created}",
-            connection.server()
+            "Coracle {version} at {}{}",
+            connection.server(),
+            created.unwrap_or_default()
         )],
     );
-    section("Address", address_lines(&report.cluster, members.as_ref()));
-    section(
-        "Members",
-        members
-            .iter()
-            .flat_map(|members| member_lines(members, machine.as_ref(), &now)),
-    );
+    with_problems(Section::Address, address_lines(address, members));
+    if let Some(members) = members {
+        section("Members", member_lines(members, machine, now));
+    }
     let health = |summary| health_lines(connection, summary);
     section("Nodes", nodes.iter().flat_map(health));
     section("Pods", pods.iter().flat_map(health));
-    let failures = cause_lines(connection, &failing).map(|line| paint(Tone::Bad, &line));
+    let failures = cause_lines(connection, failing).map(|line| paint(Tone::Bad, &line));
     section("Failing", failures);
-    section("At risk", risk_lines(connection, status, &workload_risks));
-    section("Volumes", volume_lines(&report.volumes, &claim_risks));
-    section("Backups", report.backups.lines);
-    let open = report.open.as_ref();
-    let host = report
-        .cluster
-        .address
-        .as_deref()
-        .unwrap_or(connection.host());
-    services.sort_by_key(|port| !is_closed(port, open));
+    let risks = risk_lines(connection, status, &overview.workload_risks);
+    section("At risk", risks);
+    let volumes = overview.volumes.as_deref().unwrap_or_default();
+    section("Volumes", volume_lines(volumes, &overview.claim_risks));
+    if let Some(backups) = &overview.backups {
+        with_problems(Section::Backups, backup_lines(backups, now));
+    }
+    let host = address.address.as_deref().unwrap_or(connection.host());
+    let services = &overview.services;
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {
         let name = format!("{}/{}", port.namespace, port.name);
-        if is_closed(port, open) {
+        if port.is_closed {
             return [
                 name,
                 format!(
@@ -241,9 +148,9 @@ fn print(connection: &Connection, status: &Status, report: Report) {
         "Services",
         columns(&ports.collect::<Vec<_>>()).into_iter().chain(more),
     );
-    if let Some(machine) = &machine {
-        section("Data", [disk(machine)]);
-        section("Store", store(machine));
+    if let Some(machine) = machine {
+        with_problems(Section::Data, vec![disk(machine)]);
+        with_problems(Section::Store, Vec::from_iter(store(machine)));
         let budgets: Vec<_> = machine
             .budgets
             .iter()
@@ -253,15 +160,16 @@ fn print(connection: &Connection, status: &Status, report: Report) {
         section("Budgets", columns(&budgets));
         let expiries = machine.certificates.iter().map(|certificate| {
             let name = &certificate.name;
-            format!("{name} expires {}", relative(&certificate.expires, &now))
+            format!("{name} expires {}", relative(&certificate.expires, now))
         });
-        section("Certificates", [expiries.collect::<Vec<_>>().join(", ")]);
+        let expiries = expiries.collect::<Vec<_>>().join(", ");
+        with_problems(Section::Certificates, vec![expiries]);
     }
-    section("Not read", unread);
+    section("Not read", overview.unread.iter().cloned());
     if let Some(members) = members.filter(|members| !members.has_majority()) {
-        print_quorum_advice(&members, machine.as_ref());
+        print_quorum_advice(members, machine);
     }
-    if let Some(first) = [&pods, &nodes]
+    if let Some(first) = [pods, nodes]
         .into_iter()
         .flatten()
         .find_map(|summary| summary.unhealthy.first())
@@ -280,14 +188,34 @@ fn address_lines(cluster: &ClusterAddress, members: Option<&Members>) -> Vec<Str
     let holder = members.find(|member| Some(member.id) == cluster.holder);
     let shared = cluster.address.iter().map(|address| match holder {
         Some(holder) => format!("{address}, held by {}", holder.name),
-        // The caller may not read the members.
-        None if cluster.holder.is_some() => address.clone(),
-        None => paint(
-            Tone::Bad,
-            &format!("{address}, held by no reachable member"),
-        ),
+        None => address.clone(),
     });
     shared.chain(cluster.name.clone()).collect()
+}
+
+fn backup_lines(backups: &Backups, now: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    if backups.state == BackupState::Active {
+        lines.push(format!(
+            "every {} in {} on {}, keeping {}",
+            human_duration(Duration::from_secs(backups.every_seconds)),
+            backups.directory,
+            backups.member,
+            backups.keep
+        ));
+    }
+    if let Some(time) = &backups.last_complete {
+        lines.push(format!("last complete one {}", relative(time, now)));
+    } else if backups.state == BackupState::Active {
+        lines.push("no complete one yet".to_owned());
+    }
+    if let Some(data) = &backups.left_out {
+        lines.push(format!("they leave out {data}"));
+    }
+    if let Some(path) = &backups.key_file {
+        lines.push(format!("keep a copy of their key, {path}"));
+    }
+    lines
 }
 
 fn risk_lines(connection: &Connection, status: &Status, risks: &[WorkloadRisk]) -> Vec<String> {
@@ -392,8 +320,7 @@ fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<
 }
 
 /// Returns the copies of the replicated volumes, and then the risks.
-fn volume_lines(list: &VolumeList, risks: &[String]) -> Vec<String> {
-    let volumes = &list.volumes;
+fn volume_lines(volumes: &[VolumeRecord], risks: &[String]) -> Vec<String> {
     let shown = volumes.iter().take(VOLUMES_SHOWN);
     let mut lines = columns(&shown.map(replicated::row).collect::<Vec<_>>());
     if volumes.len() > VOLUMES_SHOWN {
@@ -464,31 +391,20 @@ fn disk(machine: &Machine) -> String {
     let Some((free, all)) = machine.disk_free_bytes.zip(machine.disk_bytes) else {
         return directory.clone();
     };
-    let line = format!(
+    format!(
         "{directory}, {} of {} free",
         HumanBytes(free),
         HumanBytes(all)
-    );
-    if is_disk_low(machine) {
-        paint(Tone::Bad, &format!("{line}: the disk is nearly full"))
-    } else {
-        line
-    }
+    )
 }
 
 fn store(machine: &Machine) -> Option<String> {
     let quota = machine.store_quota_bytes?;
-    let line = format!(
+    Some(format!(
         "{} of {} used",
         HumanBytes(machine.store_bytes),
         HumanBytes(quota)
-    );
-    let remedy = "full; raise `coracle settings --store-quota`, or delete objects";
-    Some(if is_store_full(machine) {
-        paint(Tone::Bad, &format!("{line}: {remedy}"))
-    } else {
-        line
-    })
+    ))
 }
 
 /// Returns a budget's resource, its use, and its largest holders.

@@ -107,11 +107,13 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
                         "this machine is a full member: remove it, and join as a worker with an empty directory"
                     );
                 }
-                return running::check_options(&up, directory);
+                running::check_options(&up, directory)?;
+                return schedule::apply_at_start(&connection, &up).await;
             }
             running::check_options(&up, directory)?;
             running::check_settings(&up, &connection).await?;
             running::check_kubeconfig(&up, directory, &entry)?;
+            schedule::apply_at_start(&connection, &up).await?;
             running::apply_manifests(&connection, &manifests).await
         };
         let outcome = used.await;
@@ -121,12 +123,13 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
     if let Some(directory) = &data_dir {
         check_stopped_member(&up, directory)?;
     }
-    let given_backups = up.backups.clone();
     let up = match &data_dir {
         Some(directory) => member_options::restore(up, directory)?,
         None => up,
     };
-    schedule::check_options(&given_backups, &up, data_dir.as_deref())?;
+    if !up.background.is_service() {
+        schedule::check_directory(&up.backups, data_dir.as_deref())?;
+    }
     // Starting and serving share one signal listener, because tokio drops a signal that arrives
     // between two listeners.
     let mut interrupt = std::pin::pin!(interrupted());
@@ -541,7 +544,7 @@ async fn serve(
             .chain(others.iter().map(|(_, server)| server.clone()))
             .collect(),
     };
-    if cli::is_worker(cluster) && up.backups.directory.is_some() {
+    if cli::is_worker(cluster) && up.backups.are_given() {
         bail!("a worker cannot save backups; pass --backup-dir to a full member");
     }
     if let Some(directory) = data_dir {
@@ -576,8 +579,9 @@ async fn serve(
     }
     print_network(up, cluster);
     let connection = Connection::in_process(cluster);
+    schedule::apply_at_start(&connection, up).await?;
     // Do not print a join token from a service, because other users may read the journal.
-    let is_service = up.background.unattended && !up.background.detach;
+    let is_service = up.background.is_service();
     // Creating the token needs quorum, which may be lost at any moment. That must not stop the
     // member.
     if cli::accepts_joins(cluster)
@@ -598,9 +602,8 @@ async fn serve(
     let stop = stop_signal(cluster, interrupt);
     let mut stop = std::pin::pin!(stop);
     let following = follow_cluster(cluster, &path, written.clone(), &entry, &owner);
-    let backups = Box::pin(schedule::run(cluster, up));
     let mut announcing =
-        std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following, backups) });
+        std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following) });
     let work = async {
         let applied = async {
             import(&connection, manifests).await?;

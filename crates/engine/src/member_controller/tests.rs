@@ -1,3 +1,4 @@
+mod backups;
 mod conversion;
 mod images;
 mod retention;

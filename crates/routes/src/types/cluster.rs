@@ -1,6 +1,7 @@
 //! Manifests, health, settings, backups and faults.
 
 use coracle_api::cluster::settings::PodSecurityLevel;
+pub use coracle_why::ClusterAddress;
 use serde::{Deserialize, Serialize};
 
 use crate::payload::{RawJson, flag, text};
@@ -64,17 +65,6 @@ pub struct OpenPorts {
     pub address: Option<String>,
 }
 
-/// How clients reach a cluster, whichever of its machines are running.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct ClusterAddress {
-    /// The name under `.local`, if the cluster has several machines in a local network.
-    pub name: Option<String>,
-    /// The shared address, if one is set.
-    pub address: Option<String>,
-    /// The id of the member that holds the shared address, if the responding member knows of one.
-    pub holder: Option<u64>,
-}
-
 /// The networks in which a member has just opened its ports.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TrustedNetworks {
@@ -131,6 +121,22 @@ pub struct SnapshotRequest {
     /// Encrypts the backup, in place of the cluster's backup key.
     #[serde(deserialize_with = "text")]
     pub passphrase: Option<String>,
+}
+
+/// The parts of the backup schedule to change. The others keep their values.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct ScheduleChange {
+    /// The absolute path of an existing directory on the responding member's machine, outside its
+    /// data directory. That member then saves the backups. A new schedule needs this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
+    /// The time between backups, from 1 to 31,536,000 seconds. A new schedule has 43,200.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub every_seconds: Option<u64>,
+    /// How many complete backups to keep, from 1 to 10,000. A new schedule keeps 5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep: Option<u64>,
 }
 
 /// The key that opens a cluster's backups.

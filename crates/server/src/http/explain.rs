@@ -10,20 +10,27 @@ use std::time::Duration;
 use axum::body::Body;
 use coracle_api::name::path_segment_name;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, kind_of};
-use coracle_api::{Method, ObjectKey, Reason, Registry, Request, Status};
+use coracle_api::{Method, ObjectKey, Reason, Registry, Request, Status, UserInfo};
 use coracle_apiserver::rbac::check_request;
 use coracle_base::Collect as _;
 use coracle_engine::Published as _;
+use coracle_engine::member_controller::BackupSchedule;
 use coracle_raft::MemberId;
 use coracle_routes::Operation as _;
-use coracle_routes::table::{ListMembers, ListVolumes};
+use coracle_routes::table::{GetStatus, ListMembers, ListVolumes};
 use coracle_routes::types::{ExplainParameters, StatusParameters, StopRiskParameters, StopRisks};
 use coracle_store::View;
-use coracle_why::{AuthorizedView, Explanation, KINDS, Lags, Log, Members, Overview, Verdicts};
+use coracle_volume_driver::list_volumes;
+use coracle_why::{
+    AuthorizedView, Explanation, KINDS, Lags, Log, Members, Observations, Overview, Verdicts,
+    VolumeRecord,
+};
+use futures_util::future::{BoxFuture, join};
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
 use super::{Trusted, router};
+use crate::backup_schedule;
 use crate::http::HttpServer;
 
 /// How long to wait for the leader or a node. It is short because an explanation is needed most
@@ -52,9 +59,18 @@ pub(super) async fn status(
     scope: StatusParameters,
 ) -> Overview {
     let caller = Caller::new(server, request).await;
-    let mut overview = caller.status(&scope.namespace).await;
-    overview.unread.extend(caller.staleness());
-    overview
+    caller.status(&scope.namespace).await
+}
+
+impl HttpServer {
+    /// Returns what the status route tells an administrator about the whole cluster.
+    pub fn status(self: Arc<Self>) -> BoxFuture<'static, Overview> {
+        Box::pin(async move {
+            let path = GetStatus::ROUTE.full_path();
+            let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
+            status(&self, &request, StatusParameters::default()).await
+        })
+    }
 }
 
 pub(super) async fn verdicts(
@@ -165,14 +181,25 @@ impl<'a> Caller<'a> {
     /// Asks the copies of replicated volumes for their lag, if the caller may.
     async fn lags(&self) -> Lags {
         let mut lags = Lags::new();
-        if self.check(&ListVolumes::ROUTE.full_path()).is_ok() {
-            for volume in self.server.api.list_volumes().await.volumes {
-                let copies = volume.copies.iter();
-                let known = copies.filter_map(|copy| Some((copy.id, copy.lag?)));
-                lags.insert(volume.name, known.collect_map());
-            }
+        for volume in self.volumes("").await.unwrap_or_default() {
+            let copies = volume.copies.iter();
+            let known = copies.filter_map(|copy| Some((copy.id, copy.lag?)));
+            lags.insert(volume.name, known.collect_map());
         }
         lags
+    }
+
+    /// Asks the nodes about their replicated volumes, if the caller may.
+    async fn volumes(&self, namespace: &str) -> Option<Vec<VolumeRecord>> {
+        self.check(&ListVolumes::ROUTE.full_path()).ok()?;
+        // Every page of the dashboard polls the status of a namespace that has no claims.
+        if !namespace.is_empty() && self.view.count(&PERSISTENT_VOLUME_CLAIMS, Some(namespace)) == 0
+        {
+            return Some(Vec::new());
+        }
+        let api = &self.server.api;
+        let list = list_volumes(self.view.clone(), &api.nodes.replicated, &api.peers);
+        Some(Box::pin(list).await.volumes)
     }
 
     /// Probes each member, because a connection to a machine that has just died still looks open.
@@ -183,11 +210,24 @@ impl<'a> Caller<'a> {
     }
 
     async fn status(&self, namespace: &str) -> Overview {
-        let members = self.members().await;
-        let machine = members.is_some().then(|| self.server.machine_facts());
+        // Both may wait for the same silent machine.
+        let (members, volumes) = join(self.members(), self.volumes(namespace)).await;
+        let server = self.server;
+        let mut observed = Observations {
+            address: server.api.cluster_address(),
+            machine: None,
+            volumes,
+            backups: None,
+            open_ports: server.node_port_address.map(|_| server.open_ports.tcp()),
+            failed_reads: Vec::from_iter(self.staleness()),
+        };
+        if members.is_some() {
+            observed.machine = Some(server.machine_facts());
+            self.observe_backups(&mut observed);
+        }
         let members = members.as_ref();
         let mut overview = self.with_view(members, &[], |authorized| {
-            coracle_why::overview(authorized, namespace, machine)
+            coracle_why::overview(authorized, namespace, observed)
         });
         let unhealthy = overview
             .pods
@@ -196,6 +236,16 @@ impl<'a> Caller<'a> {
         let quoting: Vec<_> = unhealthy.map(|pod| self.quote(members, pod)).collect();
         futures_util::future::join_all(quoting).await;
         overview
+    }
+
+    fn observe_backups(&self, observed: &mut Observations) {
+        let view = &self.view;
+        if let Some(schedule) = BackupSchedule::of(view) {
+            observed.backups = Some(backup_schedule::describe(schedule, view));
+        } else if view.object(&BackupSchedule::key()).is_some() {
+            let failure = "the backup schedule: it cannot be decoded, so no backups are being made";
+            observed.failed_reads.push(failure.to_owned());
+        }
     }
 
     /// Adds the last log line of a crash to its cause, if the caller may read the log.

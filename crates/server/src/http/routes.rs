@@ -562,6 +562,15 @@ impl<'a> Incoming<'a> {
                 let contents = server.api.keyring.identity().backup_key_file();
                 reply(GetBackupKey, &BackupKeyFile { contents })
             }
+            RouteId::SetBackupSchedule => {
+                let change = decode(SetBackupSchedule, bytes)?;
+                let backups = server.schedule_backups(credential, change).await?;
+                reply(SetBackupSchedule, &backups)
+            }
+            RouteId::EndBackupSchedule => {
+                server.end_backup_schedule(credential).await?;
+                reply(EndBackupSchedule, &Empty {})
+            }
 
             RouteId::ListFaults => reply(ListFaults, &faults::list(injector()?)),
             RouteId::InjectFaults => {

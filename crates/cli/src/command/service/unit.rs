@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Manager;
 use crate::args::Up;
+use crate::command::snapshot::schedule;
 use crate::{connection, kubeconfig, member_options};
 
 /// The environment variables that a service inherits. They affect logging and where a member finds
@@ -90,6 +91,8 @@ impl Unit {
                 .data_dir
                 .map_or_else(connection::default_data_dir, Ok)?,
         )?;
+        // The service itself must start even without its backup disk, so only this check can refuse.
+        schedule::check_directory(&up.backups, Some(&data_dir))?;
         let kubeconfig = absolute(kubeconfig::path(up.selector.kubeconfig.as_deref())?)?;
         let mut words = vec![
             word(std::env::current_exe()?.as_os_str())?,

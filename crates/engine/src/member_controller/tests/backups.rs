@@ -1,0 +1,281 @@
+//! Scheduled backups, on a machine whose directory is a set of names.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use coracle_base::Timestamp;
+use coracle_raft::{MemberId, SnapshotMark};
+
+use super::*;
+use crate::recovery;
+
+const DIRECTORY: &str = "/nas";
+
+/// A member and the directory of its machine.
+struct Machine {
+    driver: Driver<ScheduledBackups>,
+    /// `None` while the drive is not mounted.
+    files: Option<BTreeSet<PathBuf>>,
+    /// What the next backups lack.
+    missing: Vec<String>,
+    is_append_only: bool,
+}
+
+fn place(member: u64) -> BackupPlace {
+    BackupPlace {
+        member: MemberId(member),
+        member_name: format!("m{member}"),
+        directory: DIRECTORY.into(),
+    }
+}
+
+impl Machine {
+    /// Returns member 1 of two. The member `saver` saves every hour, and keeps two backups.
+    fn with_schedule_on(saver: u64) -> Self {
+        let mut machine = Self {
+            driver: Driver::new(ScheduledBackups::new(MemberId(1), "m1".into())),
+            files: Some(BTreeSet::new()),
+            missing: Vec::new(),
+            is_append_only: false,
+        };
+        for id in [1, 2] {
+            machine.apply(MemberRecord::voter(MemberId(id)).replace());
+        }
+        machine.set(PlanChange {
+            place: Some(place(saver)),
+            every_seconds: Some(3600),
+            keep: Some(2),
+        });
+        machine
+    }
+
+    fn apply(&mut self, transaction: Transaction) {
+        let entry = Entry {
+            time: self.driver.now.wall,
+            transactions: vec![transaction],
+        };
+        self.driver.store.apply(9, &entry).remove(0).unwrap();
+    }
+
+    fn change(&mut self, change: &ChangeSchedule) {
+        let outcome = change.outcome(&self.driver.store.view(), self.driver.now.wall);
+        if let (_, Some(transaction)) = outcome.unwrap() {
+            self.apply(transaction);
+        }
+    }
+
+    fn set(&mut self, change: PlanChange) {
+        self.change(&ChangeSchedule::Set(change));
+        self.settle();
+    }
+
+    fn answer(&mut self, call: BackupCall) -> Result<BackupOutcome, DriverError> {
+        if let BackupCall::Change(change) = &call {
+            self.change(change);
+            return Ok(BackupOutcome::Done);
+        }
+        let files = self.files.as_mut().ok_or(DriverError::new("unplugged"))?;
+        match call {
+            BackupCall::Check(_) | BackupCall::Change(_) => {}
+            BackupCall::List(_) => {
+                let name = |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().to_owned();
+                return Ok(BackupOutcome::Listed(files.iter().map(name).collect()));
+            }
+            BackupCall::Save(path) => {
+                files.insert(path);
+                return Ok(BackupOutcome::Saved(SavedBackup {
+                    missing: self.missing.clone(),
+                    ..SavedBackup::default()
+                }));
+            }
+            BackupCall::Rename { from, to } => {
+                assert!(files.remove(&from) && files.insert(to));
+            }
+            BackupCall::Remove(paths) if self.is_append_only && !paths.is_empty() => {
+                return Err(DriverError::new("denied"));
+            }
+            BackupCall::Remove(paths) => files.retain(|path| !paths.contains(path)),
+        }
+        Ok(BackupOutcome::Done)
+    }
+
+    fn settle(&mut self) {
+        let mut input = Input::Wake;
+        for _ in 0..100 {
+            let Some(Output { key, job, .. }) = self.driver.step(input).pop() else {
+                return;
+            };
+            let Job::Call(call) = job else {
+                panic!("a request")
+            };
+            input = Input::CallFinished(key, self.answer(call));
+        }
+        panic!("the controller does not come to rest");
+    }
+
+    fn run_for_minutes(&mut self, minutes: u32) {
+        let minute = Duration::from_mins(1);
+        for _ in 0..minutes {
+            self.driver.now.mono = self.driver.now.mono + minute;
+            self.driver.now.wall = self.driver.now.wall + minute;
+            self.settle();
+        }
+    }
+
+    /// Returns the files without the date, as in `m1--01_00_00Z.backup`.
+    fn names(&self) -> Vec<String> {
+        let paths = self.files.iter().flatten();
+        let names = paths.map(|path| path.file_name().unwrap().to_str().unwrap());
+        names.map(|name| name.replace("1970-01-01T", "")).collect()
+    }
+
+    fn schedule(&self) -> BackupSchedule {
+        BackupSchedule::of(&self.driver.store.view()).unwrap()
+    }
+
+    fn state(&self) -> ScheduleState {
+        self.schedule().state(&self.driver.store.view())
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.schedule().progress.failure
+    }
+}
+
+#[test]
+fn newer_backups_replace_older_ones_but_no_file_of_another_or_from_the_future() {
+    let mut machine = Machine::with_schedule_on(1);
+    for name in ["m1--1970-01-01T09_00_00Z", "m2--1970-01-01T00_00_00Z"] {
+        let path = Path::new(DIRECTORY).join(format!("{name}.backup"));
+        machine.files.as_mut().unwrap().insert(path);
+    }
+    machine.run_for_minutes(130);
+    let expected = [
+        "m1--01_00_00Z.backup",
+        "m1--02_00_00Z.backup",
+        "m1--09_00_00Z.backup",
+        "m2--00_00_00Z.backup",
+    ];
+    assert_eq!(machine.names(), expected);
+    let last_complete = machine.schedule().progress.last_complete;
+    assert_eq!(last_complete, Some(Timestamp::from_secs(7200)));
+}
+
+#[test]
+fn a_laptop_catches_up_after_it_has_slept() {
+    let mut machine = Machine::with_schedule_on(1);
+    machine.driver.now.wall = Timestamp::from_secs(5 * 3600);
+    machine.run_for_minutes(1);
+    assert_eq!(machine.names()[1], "m1--05_01_00Z.backup");
+}
+
+#[test]
+fn an_incomplete_backup_fails_is_repeated_early_once_and_removes_no_complete_one() {
+    let mut machine = Machine::with_schedule_on(1);
+    machine.run_for_minutes(60);
+    machine.missing = vec!["claim a/b: its node is away".into()];
+    machine.set(PlanChange {
+        keep: Some(1),
+        ..PlanChange::default()
+    });
+    machine.run_for_minutes(130);
+    let expected = [
+        "m1--00_00_00Z.backup",
+        "m1--01_00_00Z.backup",
+        "m1--02_05_00Z.incomplete.backup",
+        "m1--03_05_00Z.incomplete.backup",
+    ];
+    assert_eq!(machine.names(), expected);
+    let failure = machine.failure().unwrap();
+    assert_eq!(failure, "it lacks the claim a/b: its node is away");
+}
+
+#[test]
+fn a_failure_is_recorded_and_setting_the_schedule_again_retries_at_once() {
+    let mut machine = Machine::with_schedule_on(1);
+    let files = machine.files.take();
+    machine.run_for_minutes(61);
+    assert_eq!(machine.failure().as_deref(), Some("unplugged"));
+    assert!(machine.schedule().progress.last_complete.is_some());
+
+    machine.files = files;
+    machine.set(PlanChange::default());
+    assert_eq!(machine.failure(), None);
+    assert_eq!(machine.names()[1], "m1--01_01_00Z.backup");
+}
+
+#[test]
+fn a_failed_removal_stays_a_failure_and_saves_no_extra_backups() {
+    let mut machine = Machine::with_schedule_on(1);
+    machine.is_append_only = true;
+    machine.run_for_minutes(150);
+    assert_eq!(machine.names().len(), 3);
+    assert!(machine.failure().unwrap().contains("an old one stays"));
+
+    machine.is_append_only = false;
+    machine.run_for_minutes(5);
+    assert_eq!((machine.names().len(), machine.failure()), (2, None));
+}
+
+#[test]
+fn a_member_with_the_directory_takes_over_from_a_removed_one() {
+    let mut machine = Machine::with_schedule_on(2);
+    assert!(machine.names().is_empty());
+    let files = machine.files.take();
+    let removal = MemberRecord::voter(MemberId(2)).remove(&machine.driver.store.view());
+    machine.apply(removal.unwrap());
+    machine.run_for_minutes(10);
+    assert_eq!(machine.state(), ScheduleState::Orphaned);
+
+    machine.files = files;
+    machine.run_for_minutes(5);
+    let plan = machine.schedule().plan;
+    assert_eq!((plan.place, plan.keep), (place(1), 2));
+    assert_eq!(machine.names().len(), 1);
+}
+
+#[test]
+fn a_restored_copy_saves_only_on_request_and_never_removes_the_originals_backups() {
+    let mut machine = Machine::with_schedule_on(1);
+    machine.run_for_minutes(60);
+    let originals = machine.names();
+    let saved_at = SnapshotMark { index: 9, term: 8 };
+    let now = machine.driver.now;
+    let restored = recovery::restore(machine.driver.store, saved_at, "drill", now.wall);
+    machine.driver = Driver {
+        store: restored.store,
+        now,
+        ..Driver::new(ScheduledBackups::new(MemberId(1), "m1".into()))
+    };
+    machine.run_for_minutes(180);
+    assert_eq!(machine.state(), ScheduleState::Suspended);
+    assert_eq!(machine.names(), originals);
+
+    machine.set(PlanChange {
+        place: Some(place(1)),
+        ..PlanChange::default()
+    });
+    machine.run_for_minutes(180);
+    let own = ["m1--drill-06_00_00Z.backup", "m1--drill-07_00_00Z.backup"];
+    assert_eq!(machine.names()[..2], originals);
+    assert_eq!(machine.names()[2..], own);
+}
+
+#[test]
+fn a_schedule_needs_a_directory_and_values_in_range() {
+    let view = Store::new(StoreOptions::default()).view();
+    for (place, every_seconds, keep) in [
+        (None, Some(60), Some(1)),
+        (Some(place(1)), Some(0), None),
+        (Some(place(1)), Some(u64::MAX), None),
+        (Some(place(1)), None, Some(0)),
+    ] {
+        let change = ChangeSchedule::Set(PlanChange {
+            place,
+            every_seconds,
+            keep,
+        });
+        let refusal = change.outcome(&view, Timestamp::EPOCH).unwrap_err();
+        assert_eq!(refusal.code, 400);
+    }
+}

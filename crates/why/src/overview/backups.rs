@@ -1,0 +1,122 @@
+//! The cluster's scheduled backups, and what is wrong with them.
+
+use std::time::Duration;
+
+use coracle_base::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::value::line;
+
+/// A backup takes time, so none is overdue before the last one is this old.
+const OVERDUE_MIN: Duration = Duration::from_mins(5);
+
+/// The cluster's backup schedule, and its latest outcome.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Backups {
+    /// Whether a member is responsible for the schedule.
+    pub state: BackupState,
+    /// The name of the member that saves the backups, or that did so last.
+    pub member: String,
+    /// The absolute path of the directory on that member's machine.
+    pub directory: String,
+    /// When the schedule was given to that member and directory, in RFC 3339 format.
+    pub since: String,
+    /// The time between backups, in seconds.
+    pub every_seconds: u64,
+    /// How many complete backups are kept.
+    pub keep: u64,
+    /// When the newest complete backup in the directory was started, in RFC 3339 format.
+    pub last_complete: Option<String>,
+    /// Why the last attempt gave no complete backup, or did not remove the old ones.
+    pub failure: Option<String>,
+    /// The path, on the member's machine, of the key that opens the backups.
+    pub key_file: Option<String>,
+    /// The data that workloads keep outside Coracle, and that no backup has.
+    pub left_out: Option<String>,
+}
+
+/// Whether a member is responsible for the backup schedule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum BackupState {
+    /// The member saves backups.
+    Active,
+    /// The member has been removed, and no other one has the directory.
+    Orphaned,
+    /// The cluster has been restored. It saves no backups until it is given a directory again.
+    Suspended,
+}
+
+impl Backups {
+    /// Returns a sentence or two for each thing that is wrong.
+    pub(super) fn problems(&self, now: Timestamp) -> Vec<String> {
+        let member = &self.member;
+        let directory = line(&self.directory);
+        let cause = match self.state {
+            BackupState::Active => return self.problems_while_active(now),
+            BackupState::Orphaned => {
+                format!("{member} was removed, and no other member has {directory}")
+            }
+            BackupState::Suspended => format!(
+                "the cluster was restored, and may be a copy of the one that saves in {directory}"
+            ),
+        };
+        vec![format!(
+            "No backups are being made: {cause}. \
+             To resume them, run on the machine that has their directory: coracle settings --backup-dir DIR"
+        )]
+    }
+
+    fn problems_while_active(&self, now: Timestamp) -> Vec<String> {
+        let mut problems = Vec::new();
+        if let Some(failure) = &self.failure {
+            problems.push(format!("The last backup failed: {}.", line(failure)));
+        }
+        if self.is_overdue(now) {
+            problems.push(format!("The next backup on {} is overdue.", self.member));
+        }
+        problems
+    }
+
+    /// A backup is overdue once a whole interval has been missed.
+    fn is_overdue(&self, now: Timestamp) -> bool {
+        let every = Duration::from_secs(self.every_seconds);
+        // The first backup is due at once, and any other after an interval.
+        let (start, allowed) = match &self.last_complete {
+            Some(last) => (last, every.saturating_mul(2)),
+            None => (&self.since, every),
+        };
+        let age = Timestamp::parse(start).map_or(Duration::MAX, |it| now.saturating_since(it));
+        age > allowed.max(OVERDUE_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_reports_nothing_is_noticed_after_a_missed_interval() {
+        let hour = |number: i64| Timestamp::from_secs(number * 3600);
+        let mut backups = Backups {
+            state: BackupState::Active,
+            member: "desk".into(),
+            directory: "/nas".into(),
+            since: hour(0).rfc3339(),
+            every_seconds: 12 * 3600,
+            keep: 5,
+            last_complete: None,
+            failure: None,
+            key_file: None,
+            left_out: None,
+        };
+        let overdue = ["The next backup on desk is overdue."];
+        assert!(backups.problems(hour(1)).is_empty());
+        assert_eq!(backups.problems(hour(13)), overdue);
+
+        backups.last_complete = Some(hour(12).rfc3339());
+        assert!(backups.problems(hour(35)).is_empty());
+        assert_eq!(backups.problems(hour(37)), overdue);
+    }
+}

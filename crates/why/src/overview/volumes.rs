@@ -1,0 +1,93 @@
+//! The live state of replicated volumes, which the driver gets from their nodes.
+
+use serde::{Deserialize, Serialize};
+
+/// A replicated volume and its copies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct VolumeRecord {
+    /// The name of the PersistentVolume.
+    pub name: String,
+    /// `NAMESPACE/NAME` of its claim; empty if it has none.
+    pub claim: String,
+    /// The node that is assigned to write; `None` if nothing uses the volume.
+    pub writer: Option<String>,
+    /// The claim's size in bytes.
+    pub capacity: u64,
+    /// The bytes that count toward that size; `None` if no copy responds.
+    pub used: Option<u64>,
+    /// The copies that the control plane has placed.
+    pub copies: Vec<CopyRecord>,
+    /// Why the volume cannot commit, as a clause in lowercase; `None` if it can.
+    pub outage: Option<String>,
+}
+
+/// One copy of a replicated volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct CopyRecord {
+    /// The copy's ID in the volume's Raft group.
+    pub id: u64,
+    /// The node that stores it.
+    pub node: String,
+    /// What the copy is doing.
+    pub state: CopyState,
+    /// How many committed log entries the copy has yet to apply, compared with the most advanced
+    /// copy that responds; `None` if it is not running.
+    pub lag: Option<u64>,
+}
+
+/// What a copy of a replicated volume is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyState {
+    /// It votes, and leads the volume's Raft group.
+    Leader,
+    /// It votes, and counts toward the majority.
+    Follower,
+    /// It is being built, and does not count toward the majority yet.
+    Learner,
+    /// It follows without a vote, because the volume has fewer than three current copies.
+    Standby,
+    /// It runs, but its disk is full or hangs, or it cannot apply an entry.
+    Stalled,
+    /// Its node was shut down, or responds but does not run it: it is starting, or its disk fails.
+    Stopped,
+    /// Its files are gone or damaged.
+    Lost,
+    /// Its node does not respond.
+    #[default]
+    Unreachable,
+}
+
+impl VolumeRecord {
+    /// Returns whether the volume's claim is in a namespace. An empty one stands for all.
+    pub(super) fn is_in(&self, namespace: &str) -> bool {
+        let own = self.claim.split_once('/').map(|(own, _)| own);
+        namespace.is_empty() || own == Some(namespace)
+    }
+
+    /// Says what is wrong, if the volume cannot commit or a copy does not work.
+    pub(super) fn problem(&self) -> Option<String> {
+        let subject = match self.claim.as_str() {
+            "" => format!("volume {}", self.name),
+            claim => format!("claim {claim}"),
+        };
+        if let Some(outage) = &self.outage {
+            return Some(format!("The {subject} cannot commit: {outage}."));
+        }
+        self.copies.iter().find_map(|copy| {
+            let state = match copy.state {
+                CopyState::Leader
+                | CopyState::Follower
+                | CopyState::Learner
+                | CopyState::Standby => return None,
+                CopyState::Stalled => "stalled",
+                CopyState::Stopped => "stopped",
+                CopyState::Lost => "lost or damaged",
+                CopyState::Unreachable => "unreachable",
+            };
+            let node = &copy.node;
+            Some(format!("The copy of the {subject} on {node} is {state}."))
+        })
+    }
+}
