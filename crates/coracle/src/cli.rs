@@ -36,7 +36,7 @@ pub use coracle_node_driver::volumes::{
     Repacked, check_archive, pack_directory, repack, save_archive,
 };
 pub use coracle_runtime::image_volumes::{UNMOUNTED_VOLUME, mount_path, unmounted_volumes};
-pub use coracle_runtime::{canonical_image_name, repository_of};
+pub use coracle_runtime::{PORTS_UNREACHABLE, canonical_image_name, repository_of};
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::compile_if_child;
 pub use coracle_server::backup_schedule::check_directory as check_backup_directory;

@@ -65,6 +65,9 @@ pub use storage::{ClaimsUsage, Footprint, GUEST_ROOT_BYTES_MAX, StorageLimits, S
 #[doc(hidden)]
 pub use test_host::TestHost;
 
+/// The reason of the Event about [`RuntimeEvent::PortsUnreachable`].
+pub const PORTS_UNREACHABLE: &str = "PortsUnreachable";
+
 /// The Node annotation that lists the host's functions, as comma-separated canonical image names.
 pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";
 
@@ -387,6 +390,13 @@ pub enum RuntimeEvent {
     SettingIgnored {
         id: ContainerId,
         /// A message for an Event, which names the setting and the consequence.
+        message: String,
+    },
+    /// No client can reach the ports of a new container. It starts nevertheless, because it declares
+    /// none. The reason of its Event is [`PORTS_UNREACHABLE`].
+    PortsUnreachable {
+        id: ContainerId,
+        /// A message for an Event, which names the cause.
         message: String,
     },
     /// The runtime runs code of its own in place of one of an application's programs.

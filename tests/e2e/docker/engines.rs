@@ -226,6 +226,15 @@ fn without_the_host_network_an_engine_in_another_network_serves_no_ports() {
     let error = cluster.coracle(&["apply", "-f", "pod.yaml"]).fails();
     assert!(error.contains("its Service cannot reach it"), "{error}");
 
+    // That pod is no part of a workload whose name merely begins like its own.
+    cluster.write(
+        "other.yaml",
+        "{apiVersion: apps/v1, kind: Deployment, metadata: {name: we}, spec: {replicas: 0,
+          selector: {matchLabels: {app: we}},
+          template: {metadata: {labels: {app: we}}, spec: {containers: [{name: main, image: we}]}}}}",
+    );
+    cluster.coracle(&["apply", "-f", "other.yaml"]).ok();
+
     let ports = json!({"ports": [{"containerPort": 80}]});
     create(
         &cluster,

@@ -280,7 +280,8 @@ impl<'a> Stack<'a> {
             }
             self.until_replaced().await?;
         }
-        let workloads: Vec<&str> = plan.services.iter().map(|service| &*service.name).collect();
+        let manifests = plan.services.iter().map(|service| &service.workload);
+        let workloads: Vec<_> = manifests.map(unmounted::Workload::of).collect();
         self.remove_leftovers(&existing).await?;
         unmounted::warn(self.connection, &self.namespace, &workloads).await?;
         self.print_addresses(plan).await

@@ -106,7 +106,9 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
             "{name} is not ready, and the cluster keeps trying; run the command again with other options, or: {removal}"
         );
     }
-    super::unmounted::warn(&connection, &namespace, &[name]).await?;
+    let kind = "Deployment";
+    let deployment = super::unmounted::Workload { kind, name };
+    super::unmounted::warn(&connection, &namespace, &[deployment]).await?;
     workload
         .print_addresses(&connection, connection.host())
         .await?;

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
 use coracle::Applied;
-use coracle::cli::UNMOUNTED_VOLUME;
+use coracle::cli::{PORTS_UNREACHABLE, UNMOUNTED_VOLUME};
 use coracle_api::json::{items, text};
-use coracle_api::phrases::CONTAINERS_FAIL;
+use coracle_api::typed::AnyObject;
 use serde_json::Value;
 
 use super::list::{outside_ports, selects};
-use super::object::{Object, collection};
+use super::object::{Object, collection, is_terminating};
 use crate::connection::Connection;
 use crate::terminal::note;
 
@@ -24,17 +24,45 @@ const KINDS: [&str; 5] = [
     "DaemonSet",
 ];
 
+/// How many controllers are above a pod at most, as a ReplicaSet and its Deployment are.
+const CONTROLLERS_MAX: usize = 2;
+
+/// A pod, or an object that controls pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Workload<'a> {
+    pub(super) kind: &'a str,
+    pub(super) name: &'a str,
+}
+
+impl<'a> Workload<'a> {
+    pub(super) fn of(manifest: &'a Value) -> Self {
+        Self {
+            kind: AnyObject(manifest).kind(),
+            name: AnyObject(manifest).metadata().name(),
+        }
+    }
+
+    fn controlling(dependent: &'a Value) -> Option<Self> {
+        let mut owners = AnyObject(dependent).metadata().owner_references();
+        let owner = owners.find(|owner| owner.controller() == Some(true))?;
+        Some(Self {
+            kind: owner.kind(),
+            name: owner.name(),
+        })
+    }
+}
+
 /// Prints the warnings about the pods of a manifest.
 pub(super) async fn warn_of_applied(connection: &Connection, applied: &[Applied]) -> Result<()> {
-    let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut by_namespace: BTreeMap<&str, Vec<Workload<'_>>> = BTreeMap::new();
     for object in applied {
         if let Some(namespace) = &object.namespace
             && KINDS.contains(&object.kind.as_str())
         {
-            by_namespace
-                .entry(namespace)
-                .or_default()
-                .push(&object.name);
+            by_namespace.entry(namespace).or_default().push(Workload {
+                kind: &object.kind,
+                name: &object.name,
+            });
         }
     }
     if !by_namespace.is_empty() {
@@ -46,12 +74,12 @@ pub(super) async fn warn_of_applied(connection: &Connection, applied: &[Applied]
     Ok(())
 }
 
-/// Prints the warnings about the current pods whose names begin with one of `workloads`. Fails
-/// if a Service publishes a pod that cannot be reached.
+/// Prints the warnings about the current pods of `workloads`. Fails if a Service publishes a pod
+/// that cannot be reached.
 pub(super) async fn warn(
     connection: &Connection,
     namespace: &str,
-    workloads: &[&str],
+    workloads: &[Workload<'_>],
 ) -> Result<()> {
     let path = collection("Event", namespace)?;
     let path = format!("{path}?fieldSelector=type%3DWarning");
@@ -63,13 +91,13 @@ pub(super) async fn warn(
         let name = text(subject, "name");
         let message = text(event, "message");
         let reason = text(event, "reason");
-        let is_unreachable = reason == "SettingIgnored" && message.contains(CONTAINERS_FAIL);
+        let is_unreachable = reason == PORTS_UNREACHABLE;
         if (is_unreachable || reason == UNMOUNTED_VOLUME && !printed.contains(message))
-            && workloads.iter().any(|workload| name.starts_with(workload))
             && let Ok(object) = Object::new("Pod", namespace, name)
             && let Ok(Some(pod)) = object.find(connection).await
             && pod["metadata"]["uid"] == subject["uid"]
-            && pod["metadata"]["deletionTimestamp"].is_null()
+            && !is_terminating(&pod)
+            && belongs_to(connection, &pod, workloads).await
         {
             if is_unreachable && is_published(connection, namespace, &pod).await? {
                 bail!("{object} is running, but its Service cannot reach it\n{message}.");
@@ -80,6 +108,32 @@ pub(super) async fn warn(
         }
     }
     Ok(())
+}
+
+/// Returns whether a pod is one of the workloads, or is controlled by one.
+async fn belongs_to(connection: &Connection, pod: &Value, workloads: &[Workload<'_>]) -> bool {
+    if workloads.contains(&Workload::of(pod)) {
+        return true;
+    }
+    let namespace = AnyObject(pod).metadata().namespace();
+    let mut dependent = pod.clone();
+    for _ in 0..CONTROLLERS_MAX {
+        let Some(owner) = Workload::controlling(&dependent) else {
+            return false;
+        };
+        if workloads.contains(&owner) {
+            return true;
+        }
+        // The owner may be of a custom kind, or one that this user may not read.
+        let Ok(owner) = Object::new(owner.kind, namespace, owner.name) else {
+            return false;
+        };
+        match owner.find(connection).await {
+            Ok(Some(found)) => dependent = found,
+            Ok(None) | Err(_) => return false,
+        }
+    }
+    false
 }
 
 /// Returns whether a Service with a port outside the cluster selects the pod.

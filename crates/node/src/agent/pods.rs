@@ -593,6 +593,11 @@ impl Pods {
                     worker.warn(&id, reasons::SETTING_IGNORED, message, context);
                 });
             }
+            RuntimeEvent::PortsUnreachable { id, message } => {
+                self.with(&id.pod, |worker| {
+                    worker.warn(&id, coracle_runtime::PORTS_UNREACHABLE, message, context);
+                });
+            }
             RuntimeEvent::ProgramReplaced { id, message } => {
                 self.with(&id.pod, |worker| {
                     worker.inform(&id, reasons::PROGRAM_REPLACED, message, context);

@@ -75,7 +75,7 @@ pub(crate) fn ensure_reachable(shared: &Shared, spec: &ContainerSpec) -> Result<
         if !spec.ports.is_empty() {
             return Err(cause);
         }
-        shared.emit(RuntimeEvent::SettingIgnored {
+        shared.emit(RuntimeEvent::PortsUnreachable {
             id: spec.id.clone(),
             message: format!("The ports of {CONTAINERS_FAIL}: {cause}"),
         });
