@@ -287,6 +287,10 @@ routes! {
     ListKeptFiles: GET "/volumes/kept" (KeptListParameters, NoBody) -> Json<KeptList> {
         permission: TRANSFERS,
     }
+    /// Lists the kept files of all nodes, and says which of them have every synced write.
+    ListKeptVersions: GET "/volumes/kept/versions" ((), NoBody) -> Json<KeptInventory> {
+        permission: TRANSFERS,
+    }
     /// Destroys kept files on a node.
     PurgeKeptFiles: DELETE "/volumes/kept" (KeptParameters, NoBody) -> Json<Empty> {
         permission: TRANSFERS,

@@ -45,6 +45,7 @@ mod explain;
 pub mod fair;
 pub mod faults;
 mod images;
+mod kept;
 pub mod listen;
 mod repoll;
 pub mod request_body;

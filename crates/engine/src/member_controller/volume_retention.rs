@@ -3,6 +3,8 @@
 //! A node keeps all such files at first, so this is the only place that destroys them unasked. It
 //! needs no majority to free a disk.
 
+pub(super) mod inventory;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,6 +1,7 @@
 //! The live state of replicated volumes, and what is left of deleted claims.
 
 use coracle_api::storage::kept::KeptFiles;
+pub use coracle_engine::member_controller::{HeldFiles, KeptInventory, KeptVersion};
 pub use coracle_why::{CopyRecord, CopyState, VolumeRecord};
 use serde::{Deserialize, Serialize};
 

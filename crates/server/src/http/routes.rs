@@ -431,6 +431,10 @@ impl<'a> Incoming<'a> {
                 let list = list.map_err(|error| Status::bad_request(error.to_string()))?;
                 reply(ListKeptFiles, &list)
             }
+            RouteId::ListKeptVersions => {
+                let inventory = Box::pin(super::kept::inventory(&server.api)).await?;
+                reply(ListKeptVersions, &inventory)
+            }
             RouteId::PurgeKeptFiles => {
                 let purged = server
                     .api

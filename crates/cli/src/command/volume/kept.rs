@@ -1,58 +1,34 @@
 //! Lists, chooses and purges the files that nodes keep of deleted and replaced claims.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::cli::shell_word;
-use coracle_api::storage::kept::{CopyPosition, KeptFiles, KeptReason};
-use coracle_api::typed::Node;
-use coracle_api::well_known::WORKER_ROLE;
-use coracle_base::{OrderBy as _, Timestamp, human_duration};
-use coracle_routes::table::{GetSettings, ListKeptFiles, PurgeKeptFiles};
-use coracle_routes::types::{KeptListParameters, KeptParameters};
-use serde_json::Value;
+use coracle_api::storage::kept::{KeptFiles, KeptReason};
+use coracle_base::{Timestamp, human_duration};
+use coracle_routes::table::{GetSettings, ListKeptVersions, PurgeKeptFiles};
+use coracle_routes::types::{HeldFiles, KeptInventory, KeptParameters, KeptVersion};
 
-use super::real_nodes;
 use crate::args::VolumePurge;
 use crate::command::claims;
 use crate::connection::{self, Connection};
 use crate::terminal::{confirm, note, print_line, table};
 
-/// How long a node has to list its kept files.
-const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const DESTROYS: &str = "This destroys these kept files for good:";
 
-/// Kept files on one node.
+/// A former state of a claim, as the commands show it.
 #[derive(Debug)]
-pub(super) struct Held {
-    pub(super) node: String,
-    is_worker: bool,
-    /// Whether this is a directory that the node has found without a volume.
-    is_orphaned: bool,
-    pub(super) files: KeptFiles,
-}
-
-impl Held {
-    fn position(&self) -> Option<CopyPosition> {
-        self.files.copy.as_ref()?.position
-    }
-}
-
-/// A former state of a claim: the files on one node, or the copies of a replicated volume with the
-/// most advanced first. It is never empty.
-#[derive(Debug)]
-struct Version(Vec<Held>);
+struct Version(KeptVersion);
 
 impl Version {
     fn files(&self) -> &KeptFiles {
-        &self.0[0].files
+        &self.0.held[0].files
     }
 
     fn is_orphaned(&self) -> bool {
-        self.0[0].is_orphaned
+        self.0.held[0].is_orphaned
     }
 
     fn reason(&self) -> String {
@@ -68,23 +44,11 @@ impl Version {
     }
 
     fn nodes(&self) -> BTreeSet<&str> {
-        self.0.iter().map(|held| held.node.as_str()).collect()
+        self.0.held.iter().map(|held| held.node.as_str()).collect()
     }
 
     fn node_list(&self) -> String {
         Vec::from_iter(self.nodes()).join(", ")
-    }
-
-    /// Whether the first copy is known to have every synced write.
-    fn is_current(&self) -> bool {
-        self.files().copy.as_ref().is_none_or(|copy| {
-            let is_present = |voter: &&String| {
-                self.0
-                    .iter()
-                    .any(|held| held.node == **voter && held.position().is_some())
-            };
-            2 * copy.voters.iter().filter(is_present).count() > copy.voters.len()
-        })
     }
 
     fn describe(&self) -> String {
@@ -110,7 +74,7 @@ pub(super) struct Wanted<'a> {
 }
 
 /// The kept files of all nodes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Inventory {
     /// The newest comes first.
     versions: Vec<Version>,
@@ -121,48 +85,25 @@ pub(super) struct Inventory {
 impl Inventory {
     /// Asks all nodes, and prints a note for each that does not answer.
     pub(super) async fn read(connection: &Connection) -> Result<Self> {
-        let mut requests = Vec::new();
-        for node in real_nodes(connection).await? {
-            let name = Node(&node).metadata().name().to_owned();
-            requests.push((name, tokio::spawn(held_by(connection.clone(), node))));
+        let inventory = connection.call(ListKeptVersions, &(), &()).await?;
+        for (node, reason) in &inventory.unknown {
+            note(&format!(
+                "Could not list the kept files of node {node}: {reason}."
+            ));
         }
-        let mut inventory = Self::default();
-        for (node, request) in requests {
-            match request.await? {
-                Ok(all) => inventory.extend(all),
-                Err(error) => {
-                    note(&format!(
-                        "Could not list the kept files of node {node}: {error:#}."
-                    ));
-                    inventory.unknown.push(node);
-                }
-            }
-        }
-        Ok(inventory)
+        Ok(Self::new(inventory))
     }
 
-    fn extend(&mut self, all: Vec<Held>) {
-        // A worker has no copies, and must not pass its files off as the most advanced one.
-        let is_copy = |held: &Held| held.files.copy.is_some() && !held.is_worker;
-        for held in all {
-            let is_same = |version: &&mut Version| {
-                is_copy(&held) && is_copy(&version.0[0]) && version.files().id == held.files.id
-            };
-            match self.versions.iter_mut().find(is_same) {
-                Some(Version(copies)) => {
-                    copies.push(held);
-                    copies.order_by_key(|copy| Reverse(copy.position()));
-                }
-                None => self.versions.push(Version(vec![held])),
-            }
+    fn new(inventory: KeptInventory) -> Self {
+        Self {
+            versions: inventory.versions.into_iter().map(Version).collect(),
+            unknown: inventory.unknown.into_keys().collect(),
         }
-        self.versions
-            .order_by_key(|version| Reverse(version.files().time()));
     }
 
     /// Returns the files to restore. It never guesses, because the newest files of a claim are often
     /// those of a program that has started empty.
-    pub(super) fn choose(&self, wanted: &Wanted<'_>) -> Result<&Held> {
+    pub(super) fn choose(&self, wanted: &Wanted<'_>) -> Result<&HeldFiles> {
         let claim = wanted.claim;
         let matches = |version: &&Version| {
             let files = version.files();
@@ -179,7 +120,9 @@ impl Inventory {
             [only] if wanted.id.is_some() => only,
             // A worker can claim to have any files, an orphaned directory may be outdated, and a
             // node that is away may have later files.
-            [only] if !only.0[0].is_worker && !only.is_orphaned() && self.unknown.is_empty() => {
+            [only]
+                if !only.0.held[0].is_worker && !only.is_orphaned() && self.unknown.is_empty() =>
+            {
                 only
             }
             _ => {
@@ -188,49 +131,24 @@ impl Inventory {
                 bail!("choose the files with --kept ID")
             }
         };
-        let best = &version.0[0];
+        let best = &version.0.held[0];
         let Some(node) = wanted.node else {
             ensure!(
-                version.is_current(),
+                version.0.is_current,
                 "the kept copies on {} are no intact majority, so they may lack the latest writes; start the other members, or accept that with --to {}",
                 version.node_list(),
                 best.node
             );
             return Ok(best);
         };
-        let held = version.0.iter().find(|held| held.node == node).with_context(|| {
+        let held = version.0.held.iter().find(|held| held.node == node).with_context(|| {
             format!("the files are kept on {}, and can only be restored there; move the claim afterward", version.node_list())
         })?;
-        if !version.is_current() || held.position() < best.position() {
+        if !version.0.is_current || held.position() < best.position() {
             note(&format!("The copy on {node} may lack the latest writes."));
         }
         Ok(held)
     }
-}
-
-async fn held_by(connection: Connection, node: Value) -> Result<Vec<Held>> {
-    let metadata = Node(&node).metadata();
-    let is_worker = metadata.labels().get(WORKER_ROLE).is_some();
-    let parameters = KeptListParameters {
-        node: metadata.name().to_owned(),
-    };
-    ensure!(
-        Node(&node).ready().status() != "Unknown",
-        "it is unreachable"
-    );
-    let request = connection.call(ListKeptFiles, &parameters, &());
-    let list = tokio::time::timeout(NODE_TIMEOUT, request)
-        .await
-        .context("timed out")??;
-    let held = |files, is_orphaned| Held {
-        node: parameters.node.clone(),
-        is_worker,
-        is_orphaned,
-        files,
-    };
-    let kept = list.kept.into_iter().map(|files| held(files, false));
-    let orphaned = list.orphaned.into_iter().map(|files| held(files, true));
-    Ok(kept.chain(orphaned).collect())
 }
 
 /// Escapes control characters, which a worker may have sent.
@@ -312,17 +230,9 @@ pub(crate) async fn print_newer(
 
 /// Describes the kept files that cannot be fully restored without a node.
 pub(crate) async fn needing_node(connection: &Connection, node: &str) -> Result<Vec<String>> {
-    let mut described = Vec::new();
-    for mut version in Inventory::read(connection).await?.versions {
-        if version.nodes().contains(node) {
-            let description = version.describe();
-            version.0.retain(|held| held.node != node);
-            if version.0.is_empty() || !version.is_current() {
-                described.push(description);
-            }
-        }
-    }
-    Ok(described)
+    let mut versions = Inventory::read(connection).await?.versions;
+    versions.retain(|version| version.0.needed_nodes.iter().any(|needed| needed == node));
+    Ok(versions.iter().map(Version::describe).collect())
 }
 
 /// Asks for confirmation if a new retention would destroy kept files at once.
@@ -387,11 +297,11 @@ pub(super) async fn purge(arguments: &VolumePurge) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use coracle_api::storage::kept::KeptCopy;
+    use coracle_api::storage::kept::{CopyPosition, KeptCopy};
 
     use super::*;
 
-    fn copy(node: &str, term: u64, index: u64) -> Held {
+    fn copy(node: &str, term: u64, index: u64) -> HeldFiles {
         let copy = KeptCopy {
             voters: ["a", "b", "c"].map(str::to_owned).into(),
             position: Some(CopyPosition {
@@ -405,7 +315,7 @@ mod tests {
             copy: Some(copy),
             ..KeptFiles::default()
         };
-        Held {
+        HeldFiles {
             node: node.into(),
             is_worker: node == "worker",
             is_orphaned: false,
@@ -413,9 +323,8 @@ mod tests {
         }
     }
 
-    fn chosen(copies: Vec<Held>, node: Option<&str>) -> Option<String> {
-        let mut inventory = Inventory::default();
-        inventory.extend(copies);
+    fn chosen(copies: Vec<HeldFiles>, node: Option<&str>) -> Option<String> {
+        let inventory = Inventory::new(KeptInventory::new(copies, [].into()));
         let wanted = Wanted {
             claim: "shop/data",
             id: None,
