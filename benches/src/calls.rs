@@ -66,7 +66,7 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
     let blocking_cluster = builder.start().await?;
 
     let pooled = deploy(&cluster, &library, Instances::Pooled).await?;
-    let per_call = deploy(&cluster, &library, Instances::PerCall).await?;
+    let per_call = deploy(&cluster, &library, Instances::Fresh).await?;
     let blocking = deploy(&blocking_cluster, &library, Instances::Pooled).await?;
     cluster.apply(ECHO_SERVICE).await?;
     let timeout = Duration::from_mins(2);

@@ -205,12 +205,20 @@ async fn virtual_cluster(members: u64) -> Cluster {
         .unwrap()
 }
 
-/// Returns a pod that runs the plugin. `settings` are its annotations, without the
-/// `coracle.dev/call-` prefix.
+fn annotation(setting: &str) -> String {
+    match setting {
+        "instances" => "coracle.dev/instances".to_owned(),
+        "timeout" => "coracle.dev/handler-timeout".to_owned(),
+        _ => format!("coracle.dev/call-{setting}"),
+    }
+}
+
+/// Returns a pod that runs the plugin. `settings` are its annotations, by the last word of
+/// their names.
 fn pod(name: &str, settings: &[(&str, &str)]) -> Value {
     let annotations: serde_json::Map<_, _> = settings
         .iter()
-        .map(|(name, value)| (format!("coracle.dev/call-{name}"), json!(value)))
+        .map(|(name, value)| (annotation(name), json!(value)))
         .collect();
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}, "annotations": annotations},

@@ -4,6 +4,7 @@
 mod containers;
 mod incidents;
 mod nodes;
+mod overload;
 mod permissions;
 mod services;
 mod storage;

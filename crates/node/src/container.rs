@@ -23,7 +23,7 @@ use coracle_api::events::EventType;
 use coracle_api::typed::{self, List, VolumeMount};
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult,
+    ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, Overload, ProbeId, ProbeResult,
     Propagation, PullId, RuntimeCommand, RuntimeKind, Security, Terminal,
 };
 
@@ -187,6 +187,8 @@ pub(crate) struct Container {
     /// The ports that the latest instance has on the loopback interface alone. They outlast its
     /// exit, which they may explain.
     pub(crate) loopback_ports: Vec<u16>,
+    /// The latest instance's last report of its load.
+    overload: Option<Overload>,
     /// Whether the guest has reported that it is not ready.
     reports_unready: bool,
     restart_rules: RestartRules,
@@ -247,6 +249,7 @@ impl Container {
             ready_at: None,
             listens: false,
             loopback_ports: Vec::new(),
+            overload: None,
             reports_unready: false,
             restart_rules: RestartRules::of(spec, policy),
             restarts_all: false,
@@ -298,6 +301,17 @@ impl Container {
         if self.is_alive() && self.instance == Some(id.instance) {
             self.reports_unready = !ready;
         }
+    }
+
+    pub(crate) fn load_reported(&mut self, id: &ContainerId, overload: Option<Overload>) {
+        if self.instance == Some(id.instance) {
+            self.overload = overload;
+        }
+    }
+
+    /// Returns how the container's service is overloaded, if it still runs.
+    pub(crate) fn overload(&self) -> Option<Overload> {
+        self.overload.filter(|_| self.is_alive())
     }
 
     /// Records that the runtime saw the container listening.
@@ -581,6 +595,7 @@ impl Container {
                     self.last = Some(end);
                 }
                 self.loopback_ports.clear();
+                self.overload = None;
                 self.create_backoff.reset();
                 self.event(
                     pod,

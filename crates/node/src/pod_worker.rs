@@ -24,7 +24,7 @@ use coracle_api::typed::{Pod, seconds};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::{Collect as _, Instant, Timestamp};
 use coracle_runtime::{
-    ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, ProbeId,
+    ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, Overload, ProbeId,
     ProbeResult, PullId, RuntimeKind, StorageUsage,
 };
 
@@ -942,6 +942,13 @@ impl PodWorker {
     pub(crate) fn readiness_reported(&mut self, id: &ContainerId, ready: bool) {
         if let Some(container) = self.container(&id.container) {
             container.readiness_reported(id, ready);
+        }
+    }
+
+    /// Records whether a container's service is overloaded.
+    pub(crate) fn load_reported(&mut self, id: &ContainerId, overload: Option<Overload>) {
+        if let Some(container) = self.container(&id.container) {
+            container.load_reported(id, overload);
         }
     }
 

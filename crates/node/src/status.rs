@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 
 use coracle_api::typed::{PodStatus, READY, VolumeMount};
 use coracle_api::workload::pod::{
-    DISRUPTION_TARGET, LISTENS_ON_LOOPBACK, LOST_BY_NODE, loopback_message,
+    DISRUPTION_TARGET, LISTENS_ON_LOOPBACK, LOST_BY_NODE, OVERLOADED, REQUESTS_QUEUED,
+    REQUESTS_SHED, loopback_message,
 };
 use coracle_base::{Collect as _, Timestamp};
-use coracle_runtime::RuntimeKind;
+use coracle_runtime::{Overload, RuntimeKind};
 use serde_json::{Map, Value, json};
 
 use crate::admission::Rejection;
@@ -240,6 +241,9 @@ impl StatusParts<'_> {
                 .iter()
                 .any(|condition| condition.kind == ALL_RESTARTING);
         let loopback = self.loopback_condition(conditions);
+        let was_overloaded = conditions
+            .iter()
+            .any(|condition| condition.kind == OVERLOADED);
         let mut set =
             |kind: &'static str, (reason, message): (&'static str, String), holds: bool| {
                 let before = conditions
@@ -305,6 +309,11 @@ impl StatusParts<'_> {
             let reason = if listens { reasons::LOOPBACK_ONLY } else { "" };
             set(LISTENS_ON_LOOPBACK, (reason, message), listens);
         }
+        if let Some(explanation) = self.overload() {
+            set(OVERLOADED, explanation, true);
+        } else if was_overloaded {
+            set(OVERLOADED, ("", String::new()), false);
+        }
         if restarted {
             let restarts = self.restarting == Some(true) && !self.is_terminated;
             let reason = if restarts {
@@ -314,6 +323,27 @@ impl StatusParts<'_> {
             };
             set(ALL_RESTARTING, (reason, String::new()), restarts);
         }
+    }
+
+    /// Returns the reason and the message of [`OVERLOADED`] for the container that is worst off.
+    /// They have no counts, so that the status changes only when the state does.
+    fn overload(&self) -> Option<(&'static str, String)> {
+        let containers = self.containers.iter();
+        let (overload, name) = containers
+            .filter_map(|container| Some((container.overload()?, container.name())))
+            .max()?;
+        Some(match overload {
+            Overload::Queueing => (
+                REQUESTS_QUEUED,
+                format!("Requests to container {name} wait for a free instance"),
+            ),
+            Overload::Shedding => (
+                REQUESTS_SHED,
+                format!(
+                    "Container {name} refuses requests with 503, because it has no capacity for them"
+                ),
+            ),
+        })
     }
 
     /// Returns the message of [`LISTENS_ON_LOOPBACK`], which is empty if the condition is false.
@@ -538,7 +568,7 @@ impl Condition {
         let known = kinds
             .into_iter()
             .chain(RESIZE_CONDITIONS)
-            .chain([ALL_RESTARTING, LISTENS_ON_LOOPBACK])
+            .chain([ALL_RESTARTING, LISTENS_ON_LOOPBACK, OVERLOADED])
             .filter_map(|kind| {
                 let condition = status.conditions().of_type(kind);
                 let since = condition.last_transition_time()?;

@@ -1,5 +1,5 @@
 //! Calls to a component's exports: their errors, their values, and how they travel between members.
-//! `run.rs` runs them, in the instances that `library.rs` manages.
+//! `run.rs` runs them, once `admission.rs` has found them an instance.
 //!
 //! A typed call is a closure that takes a store and an instance. On the pod's own member, the
 //! closure gets the pod's instance. On any other member it gets an instance of a stub component,
@@ -8,11 +8,9 @@
 pub(crate) mod callee;
 pub(crate) mod error;
 pub(crate) mod exports;
-mod instance;
 pub(crate) mod job;
 pub(crate) mod library;
 pub(crate) mod options;
-mod pool;
 pub(crate) mod run;
 pub(crate) mod snapshot;
 mod stalls;

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use coracle_api::annotations::calls::CallSettings;
 use coracle_os::task::spawn_blocking;
 use coracle_os::watch;
 use coracle_runtime::budget::{Exhausted, Guard};
@@ -64,6 +65,8 @@ pub(crate) struct Container {
     pub(crate) termination_message: PlacedFile,
     /// The program's standard input, if it has one.
     pub(crate) input: Option<Input>,
+    /// How the pod wants its programs to be called.
+    pub(crate) calls: CallSettings,
     /// The call state, if the program is a library.
     pub(crate) library: Option<Box<Library>>,
     /// Replaces `program` with a snapshot, if the pod asks for that.
@@ -159,6 +162,7 @@ impl Container {
             ports,
             termination_message,
             input,
+            calls: CallSettings::default(),
             library: None,
             initializer: None,
             application: None,
@@ -166,6 +170,10 @@ impl Container {
             state: Mutex::new(State::Created),
             over: watch::Sender::new(false),
         }
+    }
+
+    pub(crate) fn with_calls(self, calls: CallSettings) -> Self {
+        Self { calls, ..self }
     }
 
     pub(crate) fn with_library(self, library: Option<Library>) -> Self {

@@ -6,6 +6,7 @@ pub(crate) mod exchange;
 pub(crate) mod http2;
 pub(crate) mod membership;
 pub(crate) mod outgoing;
+pub(crate) mod progress;
 pub(crate) mod read_ahead;
 pub(crate) mod reuse;
 pub(crate) mod router;

@@ -3,12 +3,14 @@
 //! A container runs one of the following:
 //!
 //! - A command: a core module with `_start` (WASI 0.1), or a `wasi:cli/run` component (0.2 or 0.3).
-//! - An HTTP service. A `wasi:http/incoming-handler` (0.2) gets one instance per request, and a
-//!   `wasi:http/handler` (0.3) reuses instances. If the component also exports `run`, that is
-//!   called once, and the service starts only if it succeeds. This lets a service check its
-//!   configuration and fail at startup. A 0.3 handler needs a 0.3 `run` for this.
+//! - An HTTP service. By default, a `wasi:http/incoming-handler` (0.2) gets one instance per
+//!   request, and a `wasi:http/handler` (0.3) reuses instances. If the component also exports
+//!   `run`, that is called once, and the service starts only if it succeeds. This lets a service
+//!   check its configuration and fail at startup. A 0.3 handler needs a 0.3 `run` for this.
 //! - A library: a component that exports only other functions, and accepts calls (`library.rs`).
 //! - An application: several services in one container (`application.rs`).
+//!
+//! Calls, requests and the messages of triggers all get their instances from `admission.rs`.
 //!
 //! The runtime contains no policy: the agent handles restarts, back-off, pull policy and phases. A
 //! guest never has access to the operating system's network, to files outside its pod's volumes, or
@@ -38,6 +40,7 @@ mod compiler;
 mod network;
 mod wasi;
 
+mod admission;
 mod calls;
 mod container;
 mod exec;

@@ -1,6 +1,7 @@
 //! Memory accounting for guests, with totals per container, per pod and per node.
 
 mod compilations;
+mod crowd;
 mod held;
 pub(crate) mod limiter;
 mod loan;
@@ -18,6 +19,7 @@ use coracle_runtime::{Limits, MemoryLimitError, check_memory_limit};
 use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
 
 pub(crate) use self::compilations::{InsufficientMemory, Reservation};
+use self::crowd::Crowd;
 pub use self::held::{ContainerMemory, Held, HoldError};
 pub(crate) use self::loan::NoMemoryForCall;
 use self::loan::{InstanceLoan, Loans};
@@ -71,6 +73,7 @@ pub(crate) struct MemoryAccount {
     borrowed: AtomicU64,
     request: AtomicU64,
     pub(crate) loans: Loans,
+    pub(crate) crowd: Crowd,
     /// Created on first use.
     buffers: OnceLock<Arc<Buffers>>,
     pod: Arc<PodMemory>,
@@ -172,6 +175,7 @@ impl MemoryAccount {
             borrowed: AtomicU64::new(0),
             request: AtomicU64::new(0),
             loans: Loans::default(),
+            crowd: Crowd::default(),
             buffers: OnceLock::new(),
             pod: Arc::default(),
             node,
@@ -239,6 +243,13 @@ impl MemoryAccount {
     /// The limit in bytes.
     pub(crate) fn limit(&self) -> Option<u64> {
         Some(self.limit.load(Ordering::Relaxed)).filter(|limit| *limit != UNLIMITED)
+    }
+
+    /// The lowest of the container's, the pod's and the node's limits, in bytes.
+    pub(crate) fn tightest_limit(&self) -> u64 {
+        let own = self.limit.load(Ordering::Relaxed);
+        let pod = self.pod.limit.load(Ordering::Relaxed);
+        own.min(pod).min(self.node.limit())
     }
 
     /// The bytes in use.
@@ -341,6 +352,12 @@ pub(crate) struct InstanceMemory {
     meter: Option<Arc<Meter>>,
     /// The part of `held` that is borrowed. `None` unless the instance is a library's.
     loan: Option<Arc<InstanceLoan>>,
+    /// Whether `held` counts in the container's [`Crowd`].
+    is_in_crowd: bool,
+    /// The size that the instance has last asked for.
+    desired: u64,
+    /// Whether the instance handles several requests, so that its size is not one request's fault.
+    pub(crate) has_several_requests: bool,
 }
 
 impl InstanceMemory {
@@ -352,7 +369,15 @@ impl InstanceMemory {
             limit: UNLIMITED,
             meter: None,
             loan: None,
+            is_in_crowd: false,
+            desired: 0,
+            has_several_requests: false,
         }
+    }
+
+    /// Marks a new instance as one of those that handle the container's calls.
+    pub(crate) fn join_crowd(&mut self) {
+        self.is_in_crowd = true;
     }
 
     /// Makes the instance borrow whatever exceeds its container's request.
@@ -362,7 +387,7 @@ impl InstanceMemory {
 
     /// Returns whether the node or another call needs the memory of this instance.
     pub(crate) fn is_needed(&self) -> bool {
-        self.loan.as_ref().is_some_and(|loan| loan.is_needed())
+        self.account.crowd.is_waiting() || self.loan.as_ref().is_some_and(|loan| loan.is_needed())
     }
 
     /// Reports the instance's size to `meter`, now and whenever it grows.
@@ -393,7 +418,8 @@ impl InstanceMemory {
     fn grow(&mut self, bytes: usize) -> wasmtime::Result<bool> {
         self.last = 0;
         let bytes = bytes as u64;
-        if self.held.saturating_add(bytes) > self.limit {
+        self.desired = self.held.saturating_add(bytes);
+        if self.desired > self.limit {
             return Err(wasmtime::Error::new(MemoryExceeded::Call {
                 limit: self.limit,
             }));
@@ -404,6 +430,9 @@ impl InstanceMemory {
         match &self.loan {
             Some(loan) if loan.bytes() > 0 || exceeds_request() => loan.grow(bytes)?,
             _ => self.account.grow(bytes, false)?,
+        }
+        if self.is_in_crowd {
+            self.account.crowd.grow(bytes);
         }
         self.held += bytes;
         self.last = bytes;
@@ -440,6 +469,9 @@ impl InstanceMemory {
             borrowed
         });
         self.account.shrink(bytes - borrowed);
+        if self.is_in_crowd {
+            self.account.crowd.shrink(bytes);
+        }
         self.held -= bytes;
     }
 }

@@ -1,6 +1,7 @@
 //! What a user can see of a container's guests: request metrics, spans, backtraces, profiles and
 //! core dumps. The last two need the feature `diagnostics`.
 
+pub(crate) mod backlog;
 pub(crate) mod backtrace;
 #[cfg(feature = "diagnostics")]
 pub(crate) mod core_dump;
@@ -28,6 +29,7 @@ use wasmtime_wasi_http::WasiBody;
 #[derive(Debug, Default)]
 pub(crate) struct Observer {
     pub(crate) requests: HttpMonitor,
+    pub(crate) backlog: backlog::Backlog,
     /// The last task that was started to log a failure once its lines have been looked up.
     pub(crate) pending_log: Mutex<Option<JoinHandle<()>>>,
     /// `None` if tracing is off.

@@ -337,6 +337,7 @@ impl PodWorker {
             let container =
                 Box::pin(self.application(sandbox, &spec, &image, prepared, account, metering))
                     .await?;
+            let container = container.with_calls(calls);
             self.containers.insert(spec.id, Arc::new(container));
             return Ok(());
         }
@@ -384,6 +385,7 @@ impl PodWorker {
             input,
             states,
         )
+        .with_calls(calls)
         .with_library(library)
         .with_initializer(initializer);
         self.containers.insert(spec.id, Arc::new(container));

@@ -322,6 +322,19 @@ pub struct Usage {
     pub traps: Option<u64>,
     /// The outcomes and latencies of a `wasi:http` guest's requests, once it has had one.
     pub http: Option<Box<HttpUsage>>,
+    /// The requests and calls that are waiting for an instance of a guest.
+    pub queued: Option<u64>,
+    /// The requests and calls that a guest's container has refused for lack of capacity.
+    pub shed: Option<u64>,
+}
+
+/// How a service copes with more requests than it has instances for. The later variant is worse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Overload {
+    /// Requests wait for an instance.
+    Queueing,
+    /// Requests are refused.
+    Shedding,
 }
 
 /// An event from a runtime to the agent.
@@ -460,6 +473,12 @@ pub enum RuntimeEvent {
     /// A running container's program has reported whether it is ready. The latest report applies in
     /// addition to the probes. Before the first report, the program counts as ready.
     ReadinessReported { id: ContainerId, ready: bool },
+    /// A running service has become overloaded, or has recovered. This replaces the container's
+    /// earlier report.
+    LoadReported {
+        id: ContainerId,
+        overload: Option<Overload>,
+    },
     /// A container has been removed.
     ContainerRemoved { id: ContainerId },
     /// The result of a probe.

@@ -18,6 +18,7 @@ mod ingress;
 mod loopback;
 mod members;
 mod node;
+mod overload;
 mod overview;
 mod pod;
 mod service;

@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::finding::{Finding, Relevance};
 use crate::value::{HasMessage, name, pairs, pluralize, scope, shell_safe, target};
 use crate::view::to_json;
-use crate::{AuthorizedView, Verdict, claim, container, loopback, node};
+use crate::{AuthorizedView, Verdict, claim, container, loopback, node, overload};
 
 /// The maximum number of unhealthy pods to examine for one workload or Service. Terminating pods
 /// and the others are counted separately.
@@ -28,6 +28,7 @@ const CLAIMS_MAX: usize = 16;
 /// doubt on, so it is cheap enough to run on every pod in a cluster.
 pub(crate) fn is_healthy(view: &AuthorizedView<'_>, object: &Object) -> bool {
     looks_healthy(view, object)
+        && !overload::is_overloaded(object)
         && (!view.has_failed_requests(object)
             || find(view, Pod(&to_json(object))).verdict == Verdict::Healthy)
 }
@@ -64,14 +65,19 @@ pub(crate) fn worst(view: &AuthorizedView<'_>, pods: &[&Arc<Object>]) -> Option<
     findings.min_by_key(|finding| std::cmp::Reverse(finding.relevance))
 }
 
-/// Returns the finding for one of these pods that traps in its requests, or answers them with server
-/// errors. Such a pod [looks healthy](looks_healthy) in its status, and only an Event reveals the
-/// problem.
+/// Returns the finding for one of these pods that is overloaded, traps in its requests, or answers
+/// them with server errors. Such a pod stays ready, so it [looks healthy](looks_healthy).
 pub(crate) fn with_failing_handler(
     view: &AuthorizedView<'_>,
     pods: &[&Arc<Object>],
 ) -> Option<Finding> {
     let namespace = &pods.first()?.key().namespace;
+    let overloaded = pods
+        .iter()
+        .find(|pod| !pod.is_terminating() && overload::is_overloaded(pod));
+    if let Some(pod) = overloaded {
+        return Some(examine(view, pod));
+    }
     let reports = view.failed_requests(namespace);
     let about = |kind: &'static str| {
         let events = reports.iter().map(Event);
@@ -185,6 +191,10 @@ pub(crate) fn find(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Finding {
     }
     if node.is_empty() {
         return blocked_by_pressure(view, pod).unwrap_or_else(|| unscheduled(pod));
+    }
+    // This comes first, because it also explains the server errors of a pod that sheds requests.
+    if let Some(finding) = overload::find(pod).filter(|_| pod.is_ready()) {
+        return finding;
     }
     if let Some(finding) = container::worst(view, pod, &events) {
         return finding;

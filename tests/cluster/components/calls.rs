@@ -215,7 +215,7 @@ async fn a_wrong_call_gets_a_clear_error_and_leaves_a_shared_instance_alone() {
     assert!(
         refusal
             .to_string()
-            .contains("must be per-call, pooled or shared"),
+            .contains("must be fresh, pooled or shared"),
         "{refusal}"
     );
     cluster.shutdown().await.unwrap();
@@ -226,7 +226,7 @@ async fn a_wrong_call_gets_a_clear_error_and_leaves_a_shared_instance_alone() {
 async fn the_pod_says_whether_calls_share_an_instance_or_run_at_once() {
     let cluster = virtual_cluster(1).await;
     for (instances, counts, seconds) in [
-        ("per-call", ["1", "1", "1", "1"], 1),
+        ("fresh", ["1", "1", "1", "1"], 1),
         ("pooled", ["1", "1", "1", "2"], 1),
         ("shared", ["1", "2", "3", "4"], 3),
     ] {
@@ -316,7 +316,7 @@ async fn a_caller_on_any_member_finds_out_that_a_shared_instance_was_replaced() 
 #[tokio::test(start_paused = true)]
 async fn traps_are_logged_and_fail_only_their_own_calls() {
     let cluster = virtual_cluster(1).await;
-    for instances in ["per-call", "pooled", "shared"] {
+    for instances in ["fresh", "pooled", "shared"] {
         let client = ready(&cluster, pod(instances, &[("instances", instances)])).await;
         for _ in 0..9 {
             assert_fails(

@@ -298,6 +298,8 @@ fn a_guest_and_the_ingress_count_requests_until_they_are_deleted() {
         format!(r#"coracle_guest_http_requests_total{{{labels},code="2xx"}} 1 "#),
         format!(r#"coracle_guest_http_requests_total{{{labels},code="5xx"}} 3 "#),
         format!("coracle_guest_http_request_duration_seconds_count{{{labels}}} 4 "),
+        format!("coracle_guest_queued_requests{{{labels}}} 0 "),
+        format!("coracle_guest_shed_requests_total{{{labels}}} 0 "),
     ];
     until_page(&cluster, "/metrics/cadvisor", |page| {
         of_guest.iter().all(|sample| page.contains(sample))

@@ -1,20 +1,19 @@
-//! Pod annotations that configure calls to the functions that the pod's components export.
+//! Pod annotations that configure how the pod's components are called. A call is a function call to
+//! a library, an HTTP request to a service, or a message for a trigger's handler.
 
 use std::time::Duration;
 
 use crate::quantity::Quantity;
 
-/// Selects the instance that handles a call: `per-call`, `pooled` or `shared` ([`InstanceReuse`]).
-pub const INSTANCES: &str = "coracle.dev/call-instances";
-/// The timeout for one call, such as `500ms`. It ranges from one millisecond to one hour.
-pub const TIMEOUT: &str = "coracle.dev/call-timeout";
-/// The maximum number of instructions in one call, as a quantity such as `50M`.
+/// Selects the instance that handles a call: `fresh`, `pooled` or `shared` ([`InstanceReuse`]).
+pub const INSTANCES: &str = "coracle.dev/instances";
+/// The time limit for one call to a library, or for a request that makes no progress, such as
+/// `500ms`. It ranges from one millisecond to one hour.
+pub const TIMEOUT: &str = "coracle.dev/handler-timeout";
+/// The maximum number of instructions in one call to a library, as a quantity such as `50M`.
 pub const FUEL: &str = "coracle.dev/call-fuel";
-/// The memory limit of the instance that runs a call, as a quantity such as `32Mi`.
+/// The memory limit of one instance of a library, as a quantity such as `32Mi`.
 pub const MEMORY: &str = "coracle.dev/call-memory";
-
-/// The timeout for a call if [`TIMEOUT`] is not set.
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// How component instances are reused between calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +21,7 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 pub enum InstanceReuse {
     /// Each call gets a new instance, so it never sees state from another call.
     #[default]
-    PerCall,
+    Fresh,
     /// Each call gets an idle instance from a pool.
     Pooled,
     /// All calls share a single instance and run one at a time.
@@ -30,11 +29,11 @@ pub enum InstanceReuse {
 }
 
 impl InstanceReuse {
-    /// Returns the value of the annotation `coracle.dev/call-instances`.
+    /// Returns the value of the annotation `coracle.dev/instances`.
     #[doc(hidden)]
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::PerCall => "per-call",
+            Self::Fresh => "fresh",
             Self::Pooled => "pooled",
             Self::Shared => "shared",
         }
@@ -45,7 +44,7 @@ impl InstanceReuse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallSettingError {
     /// The value of [`INSTANCES`].
-    #[error("must be per-call, pooled or shared")]
+    #[error("must be fresh, pooled or shared")]
     InstanceReuse,
     /// The value of [`TIMEOUT`].
     #[error("must be a duration from 1ms to 1h, such as 500ms")]
@@ -56,27 +55,16 @@ pub enum CallSettingError {
 }
 
 /// The settings of a pod's calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CallSettings {
-    /// The value of [`INSTANCES`].
-    pub reuse: InstanceReuse,
-    /// The value of [`TIMEOUT`].
-    pub timeout: Duration,
+    /// The value of [`INSTANCES`]. The default depends on the kind of program.
+    pub reuse: Option<InstanceReuse>,
+    /// The value of [`TIMEOUT`]. The default depends on the kind of program.
+    pub timeout: Option<Duration>,
     /// The value of [`FUEL`]. If `None`, only the container's limits apply.
     pub fuel: Option<u64>,
     /// The value of [`MEMORY`] in bytes. If `None`, only the container's limit applies.
     pub memory: Option<u64>,
-}
-
-impl Default for CallSettings {
-    fn default() -> Self {
-        Self {
-            reuse: InstanceReuse::default(),
-            timeout: TIMEOUT_DEFAULT,
-            fuel: None,
-            memory: None,
-        }
-    }
 }
 
 impl CallSettings {
@@ -98,12 +86,12 @@ impl CallSettings {
         match annotation {
             INSTANCES => {
                 let all = [
-                    InstanceReuse::PerCall,
+                    InstanceReuse::Fresh,
                     InstanceReuse::Pooled,
                     InstanceReuse::Shared,
                 ];
                 let named = all.into_iter().find(|reuse| reuse.as_str() == value);
-                self.reuse = named.ok_or(CallSettingError::InstanceReuse)?;
+                self.reuse = Some(named.ok_or(CallSettingError::InstanceReuse)?);
             }
             TIMEOUT => {
                 let time = value
@@ -113,7 +101,7 @@ impl CallSettings {
                 let time = time.filter(|time| {
                     (Duration::from_millis(1)..=Duration::from_hours(1)).contains(time)
                 });
-                self.timeout = time.ok_or(CallSettingError::Timeout)?;
+                self.timeout = Some(time.ok_or(CallSettingError::Timeout)?);
             }
             FUEL => self.fuel = Some(amount()?),
             MEMORY => self.memory = Some(amount()?),
@@ -142,13 +130,13 @@ mod tests {
                 "{annotation}"
             );
         }
-        let timeout = Duration::from_millis(1_500);
+        let timeout = Some(Duration::from_millis(1_500));
         let fuel = Some(5_000_000);
         let memory = Some(1 << 20);
         assert_eq!(
             settings,
             CallSettings {
-                reuse: InstanceReuse::Shared,
+                reuse: Some(InstanceReuse::Shared),
                 timeout,
                 fuel,
                 memory

@@ -26,6 +26,14 @@ pub const LOST_BY_NODE: &str = "LostByNode";
 /// to Coracle, and absent from a pod that never had such a port.
 pub const LISTENS_ON_LOOPBACK: &str = "coracle.dev/ListensOnLoopback";
 
+/// The condition of a pod with a WebAssembly service that gets more requests than it has instances
+/// for. It is specific to Coracle, and absent from a pod that was never overloaded.
+pub const OVERLOADED: &str = "coracle.dev/Overloaded";
+/// The reason of [`OVERLOADED`] while requests wait for an instance.
+pub const REQUESTS_QUEUED: &str = "RequestsQueued";
+/// The reason of [`OVERLOADED`] while the node refuses requests with 503.
+pub const REQUESTS_SHED: &str = "RequestsShed";
+
 /// Builds the message of [`LISTENS_ON_LOOPBACK`].
 pub fn loopback_message(ports: impl Iterator<Item = u16>) -> String {
     let ports: Vec<String> = ports.map(|port| port.to_string()).collect();

@@ -78,7 +78,7 @@ impl Default for Settings {
             memory: MEMORY_DEFAULT,
             timeout: TIMEOUT_DEFAULT,
             fuel: None,
-            instances: InstanceReuse::PerCall,
+            instances: InstanceReuse::Fresh,
             replicas: 1,
             concurrency: CONCURRENCY_MAX,
             env: BTreeMap::new(),

@@ -215,6 +215,8 @@ impl Series {
         );
         self.add("coracle_guest_requests_total", labels, usage.requests);
         self.add("coracle_guest_traps_total", labels, usage.traps);
+        self.add("coracle_guest_queued_requests", labels, usage.queued);
+        self.add("coracle_guest_shed_requests_total", labels, usage.shed);
         self.add("coracle_guest_fuel_total", labels, usage.fuel);
         if let Some(http) = &usage.http {
             self.http(labels, http);

@@ -645,6 +645,9 @@ impl Pods {
             RuntimeEvent::ReadinessReported { id, ready } => {
                 self.with(&id.pod, |worker| worker.readiness_reported(&id, ready));
             }
+            RuntimeEvent::LoadReported { id, overload } => {
+                self.with(&id.pod, |worker| worker.load_reported(&id, overload));
+            }
             RuntimeEvent::Probed { id, result } => {
                 if let Some(uid) = context.shared.probes.remove(&id) {
                     self.with(&uid, |worker| worker.probed(id, &result, context));

@@ -6,6 +6,7 @@ use coracle_api::Uid;
 use futures_util::future::BoxFuture;
 use wasmtime::component::{Val, wasm_wave};
 
+use crate::admission::NotAdmitted;
 use crate::calls::error::{CallError, CallErrorKind, InFunction};
 use crate::calls::exports::{Exports, Signature};
 use crate::calls::job::{Job, Output, ScopedJob};
@@ -85,7 +86,7 @@ impl LibraryContainer {
     /// Returns why a call would have to wait for the node's instances, if it would.
     pub fn instance_shortage(&self) -> Option<InstanceShortage> {
         let container = self.container.upgrade()?;
-        run::library(&container).instance_shortage()
+        run::library(&container).admission.instance_shortage()
     }
 
     /// Returns the library's functions, which may require loading its code.
@@ -94,7 +95,8 @@ impl LibraryContainer {
         if container.program.get().is_none() {
             let library = run::library(&container);
             library.is_called.notify_one();
-            library.pool.opened().await?;
+            let opened = library.admission.pool.opened().await;
+            opened.map_err(NotAdmitted::from)?;
         }
         let code = if let Some(code) = container.program().loaded_code() {
             code

@@ -9,8 +9,8 @@
 use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_api::annotations::calls::{CallSettings, InstanceReuse};
@@ -18,12 +18,13 @@ use coracle_images::Image;
 use coracle_os::watch;
 use coracle_runtime::Exit;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use wasmtime::{Trap, WasmBacktrace};
 
+use crate::admission::Admission;
+use crate::admission::instance::{LiveInstance, NewInstance, NoDescriptors, Start, Work};
+use crate::admission::pool::{CALLS_MAX, Capacity, Pool};
 use crate::calls::error::{CallError, CallErrorKind, InFunction};
-use crate::calls::instance::{LiveInstance, NewInstance, NoDescriptors, Start, Work};
-use crate::calls::pool::{CALLS_MAX, Capacity, Pool};
 use crate::calls::run::{self, Killed, TimeLimit, TimedOut};
 use crate::calls::stalls::Stalls;
 use crate::calls::start_record::StartRecord;
@@ -32,7 +33,7 @@ use crate::container::{Container, exit, termination_requested};
 use crate::cpu::account;
 use crate::cpu::meter::Meter;
 use crate::cpu::slices::Metering;
-use crate::memory::permits::{InstanceShortage, Instances};
+use crate::memory::permits::Instances;
 use crate::memory::{MemoryExceeded, NoMemoryForCall};
 use crate::observe::backtrace::{self, PanicMessage};
 use crate::observe::dwarf::Symbols;
@@ -42,19 +43,14 @@ use crate::wasi::panics::Panicked;
 
 /// A container begins no call while this many are computing or waiting for memory.
 const ACTIVE_CALLS_MAX: u32 = 32;
-/// How many bytes an instance without a memory limit may grow before the node replaces it.
-const GROWTH_MAX: u64 = 256 << 20;
-/// How often a pool drops the instances that no call has used since the last time.
-const POOLED_IDLE_MAX: Duration = Duration::from_secs(10);
+/// The time limit of a call, unless the pod sets another.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// The minimum time allowed for creating the first instance, so that a short call timeout does not
 /// fail startup on a busy machine.
 const START_MIN: Duration = Duration::from_secs(30);
 /// How long a starting library waits for room for its first instance. Pools drop their idle
 /// instances within this time, but shared ones may stay forever.
 const PERMIT_WAIT: Duration = Duration::from_secs(30);
-
-const SHARED_DROPPED: &str =
-    "the node needs the memory of the shared instance; the next call gets a new one";
 
 /// When a library loads its code and creates its first instance.
 pub(crate) enum Startup {
@@ -74,15 +70,11 @@ pub(crate) struct Deferred {
 /// The state for running calls in one container.
 pub(crate) struct Library {
     pub(super) settings: CallSettings,
-    pub(super) pool: Pool<LiveInstance>,
+    pub(super) admission: Arc<Admission>,
     pub(super) stalls: Stalls,
     startup: Startup,
     /// Notified by a call that has to wait.
     pub(super) is_called: Notify,
-    /// Set at the start, because the weight of an instance depends on the program.
-    instances: OnceLock<Instances>,
-    /// The number of the pool's slots. The container's memory limit is divided among them.
-    slots: AtomicU64,
     /// How often the shared instance has been replaced.
     replacements: AtomicU64,
     /// Set when a call fails in a way that terminates the container.
@@ -101,92 +93,41 @@ impl Library {
     pub(crate) fn new(settings: CallSettings, startup: Startup) -> Self {
         Self {
             settings,
-            pool: Pool::new(),
+            admission: Admission::new(settings.reuse.unwrap_or_default(), settings.memory),
             stalls: Stalls::default(),
             startup,
             is_called: Notify::new(),
-            instances: OnceLock::new(),
-            slots: AtomicU64::new(1),
             replacements: AtomicU64::new(0),
             fatal: watch::Sender::new(None),
         }
     }
 
-    pub(super) fn instances(&self) -> &Instances {
-        self.instances.get().expect("the library has started")
+    pub(super) fn timeout(&self) -> Duration {
+        self.settings.timeout.unwrap_or(TIMEOUT_DEFAULT)
     }
 
-    /// Returns why a call would have to wait for the node's instances, if it would.
-    pub(super) fn instance_shortage(&self) -> Option<InstanceShortage> {
-        let instances = self.instances.get()?;
-        let needs_none = self.settings.reuse == InstanceReuse::Shared && instances.has_any();
-        (!needs_none && instances.are_exhausted()).then(|| instances.shortage())
-    }
-
-    /// Starts admitting as many calls as fit within the container's memory limit, with room to
-    /// grow.
+    /// Starts admitting calls.
     fn open(&self, container: &Container, first: Option<LiveInstance>) {
-        if self.settings.reuse == InstanceReuse::Shared {
-            return self.pool.open(
-                Capacity {
-                    slots: 1,
-                    active: 1,
-                },
-                first,
-            );
-        }
-        let estimate = first.map(|instance| 2 * instance.first_bytes);
-        let bytes_per_call = self.settings.memory.or(estimate).unwrap_or(1).max(1);
-        let memory_limit = container.account.memory.limit().unwrap_or(u64::MAX);
         // Heavy instances must not take more of the node's pool than ordinary ones can.
         let active = (ACTIVE_CALLS_MAX / container.program().weight).max(1);
         // Many calls without a memory limit of their own could outgrow the estimate together.
-        let calls_max = self.settings.memory.map_or(active, |_| CALLS_MAX);
-        let slots = (memory_limit / bytes_per_call).clamp(1, calls_max.into());
-        self.slots.store(slots, Ordering::Relaxed);
-        // The first instance is not kept, because a node may start thousands of libraries at once
-        // and call only a few.
-        let slots = slots as u32;
-        self.pool.open(Capacity { slots, active }, None);
+        let slots = self.settings.memory.map_or(active, |_| CALLS_MAX);
+        self.admission.open(Capacity { slots, active }, first);
     }
 
     /// Returns how long a call may wait before it begins. A short call timeout must not fail the
     /// calls that arrive while the library starts, or while its code is unloaded.
     pub(super) fn wait_limit(&self, container: &Container) -> Duration {
-        if self.pool.has_opened() && container.program().loaded_code().is_some() {
-            self.settings.timeout
+        if self.admission.pool.has_opened() && container.program().loaded_code().is_some() {
+            self.timeout()
         } else {
-            self.settings.timeout.max(START_MIN)
-        }
-    }
-
-    /// Drops pooled instances once they have been idle long enough. No timer runs while there are
-    /// none.
-    async fn shrink(&self) -> Exit {
-        if self.settings.reuse != InstanceReuse::Pooled {
-            return std::future::pending().await;
-        }
-        loop {
-            self.pool.has_idle().await;
-            while self.pool.sweep() {
-                sleep(POOLED_IDLE_MAX).await;
-            }
-        }
-    }
-
-    /// Drops the idle instances whenever the node or a call needs their memory.
-    async fn make_room(&self, container: &Container) -> Exit {
-        loop {
-            container.account.memory.loans.shortage.notified().await;
-            if self.pool.drop_idle() && self.settings.reuse == InstanceReuse::Shared {
-                container.environment.platform.log.line(SHARED_DROPPED);
-            }
+            self.timeout().max(START_MIN)
         }
     }
 
     /// Returns the number of the shared instance in which a call begins.
     pub(super) fn identify_shared(&self, container: &Container, start: &Start) -> Option<u64> {
-        if self.settings.reuse != InstanceReuse::Shared {
+        if self.admission.reuse != InstanceReuse::Shared {
             return None;
         }
         if matches!(start, Start::New(_)) {
@@ -195,44 +136,6 @@ impl Library {
         // Other replicas and restarted containers must not repeat the numbers.
         let first = BuildHasherDefault::<DefaultHasher>::new().hash_one(container.id());
         Some(first.wrapping_add(self.replacements.load(Ordering::Relaxed)))
-    }
-
-    /// Returns whether the next call should get this instance.
-    pub(super) fn can_reuse(&self, container: &Container, instance: &LiveInstance) -> bool {
-        match self.settings.reuse {
-            // Dropping instances of outdated code moves the pool over to the optimized code.
-            InstanceReuse::Pooled => {
-                container.program().is_current(&instance.code)
-                    && instance.may_stay
-                    && !instance.is_needed
-                    && !self.instances().are_scarce()
-                    && !self.has_grown_too_much(container, instance)
-            }
-            InstanceReuse::Shared if self.has_grown_too_much(container, instance) => {
-                container.environment.platform.log.line(&format!(
-                    "the shared instance has grown to {} bytes; the next call gets a new one",
-                    instance.held_bytes
-                ));
-                false
-            }
-            InstanceReuse::Shared if instance.is_needed => {
-                container.environment.platform.log.line(SHARED_DROPPED);
-                false
-            }
-            InstanceReuse::Shared => true,
-            _ => false,
-        }
-    }
-
-    /// Returns whether an instance has used more than half of its initial memory headroom.
-    fn has_grown_too_much(&self, container: &Container, instance: &LiveInstance) -> bool {
-        let slots = self.slots.load(Ordering::Relaxed);
-        let share = container.account.memory.limit().map(|limit| limit / slots);
-        let memory_limit = self.settings.memory.into_iter().chain(share).min();
-        let growth_limit = memory_limit.map_or(GROWTH_MAX, |limit| {
-            limit.saturating_sub(instance.first_bytes) / 2
-        });
-        instance.held_bytes.saturating_sub(instance.first_bytes) > growth_limit
     }
 
     /// Logs a failed call, decides whether it terminates the container, and returns the error for
@@ -273,7 +176,7 @@ impl Library {
             _ => None,
         };
         if fatal.is_some() {
-            self.pool.close();
+            self.admission.pool.close();
             self.fatal
                 .send_modify(|first| *first = first.take().or(fatal));
         }
@@ -330,7 +233,7 @@ pub(crate) async fn serve(
     library: &Library,
 ) -> Exit {
     let platform = &container.environment.platform;
-    let accepting = CloseOnDrop(&library.pool);
+    let accepting = CloseOnDrop(&library.admission.pool);
     let serving = async {
         // Boxed, so that an idle library does not reserve space for this future.
         let started = match &library.startup {
@@ -348,11 +251,7 @@ pub(crate) async fn serve(
             Ok(first) => library.open(container, first),
             Err(exit) => return exit,
         }
-        tokio::select! {
-            biased;
-            exit = library.shrink() => exit,
-            exit = library.make_room(container) => exit,
-        }
+        match library.admission.drop_idle_instances(container).await {}
     };
     let mut fatal = library.fatal.subscribe();
     let mut exit = tokio::select! {
@@ -364,7 +263,7 @@ pub(crate) async fn serve(
     };
     // Waiting calls go to other pods. Running calls finish, time out or are killed.
     drop(accepting);
-    library.pool.drain().await;
+    library.admission.pool.drain().await;
     if *platform.termination.borrow() == TerminationRequest::Kill {
         exit = exit::killed();
     }
@@ -450,11 +349,12 @@ async fn first_instance(
     library: &Library,
 ) -> wasmtime::Result<Option<LiveInstance>> {
     let owner = container.account.memory.owner();
-    let weighted = || Instances::new(&shared.instances, owner, container.weight());
-    let instances = library.instances.get_or_init(weighted);
+    let instances = Arc::new(Instances::new(&shared.instances, owner, container.weight()));
+    library.admission.draw_on(Arc::clone(&instances));
     let permit = timeout(PERMIT_WAIT, instances.acquire()).await;
     let permit = permit.map_err(|_| instances.shortage())?;
     let new = NewInstance {
+        admission: Arc::clone(&library.admission),
         shared: Arc::clone(shared),
         container: Arc::clone(container),
         permit: permit.ok_or(Killed)?,
@@ -468,7 +368,7 @@ async fn first_instance(
         context: None,
     };
     let guest = run::guest(shared, container, Start::New(new), work, None);
-    let limit = TimeLimit::of_start(library.settings.timeout.max(START_MIN));
+    let limit = TimeLimit::of_start(library.timeout().max(START_MIN));
     let done = run::supervise(shared, container, guest, &meter, limit).await?;
     Ok(done.instance)
 }

@@ -23,12 +23,13 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::instrument::WithSubscriber as _;
 use tracing::{Instrument as _, Span};
 
+use crate::admission::instance::{Done, Start, Work, enter};
+use crate::admission::pool::Turn;
+use crate::admission::{Admitted, NotAdmitted, Slot, Wait};
 use crate::calls::error::CallError;
-use crate::calls::instance::{Done, LiveInstance, NewInstance, Start, Work, enter};
 use crate::calls::job::{Job, Output, ScopedJob};
 use crate::calls::library::Library;
 use crate::calls::options::CallOptions;
-use crate::calls::pool::Rejection;
 use crate::calls::usage::{CallUsage, Metered};
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, termination_requested};
@@ -83,11 +84,12 @@ pub enum Refusal {
     Other(String),
 }
 
-impl From<Rejection> for Refusal {
-    fn from(rejection: Rejection) -> Self {
-        match rejection {
-            Rejection::Full => Self::Busy("the container has too many calls".into()),
-            Rejection::Closed => Self::Other("the container is terminating".into()),
+impl From<NotAdmitted> for Refusal {
+    fn from(cause: NotAdmitted) -> Self {
+        if cause.is_overload() {
+            Self::Busy(cause.to_string())
+        } else {
+            Self::Other(cause.to_string())
         }
     }
 }
@@ -171,47 +173,9 @@ impl Request<'_> {
     }
 }
 
-/// One of a library's slots, which is freed when this is dropped.
-struct Slot {
-    container: Arc<Container>,
-    /// The instance that goes back to the pool with the slot.
-    reusable: Option<LiveInstance>,
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        library(&self.container).pool.release(self.reusable.take());
-    }
-}
-
-impl Slot {
-    /// Takes over a slot that the container's pool has just handed out.
-    fn new(container: Arc<Container>) -> Self {
-        Self {
-            container,
-            reusable: None,
-        }
-    }
-
-    /// Returns the means to create an instance, if that needs no waiting.
-    fn try_new_instance(&self, shared: &Arc<Shared>) -> Option<NewInstance> {
-        Some(NewInstance {
-            code: self.container.program().loaded_code()?,
-            permit: library(&self.container).instances().try_acquire()?,
-            shared: Arc::clone(shared),
-            container: Arc::clone(&self.container),
-        })
-    }
-}
-
-/// A call with a slot and an instance to run in.
-struct Admitted {
-    slot: Slot,
-    start: Start,
-}
-
 /// A call that has started.
 struct Running {
+    container: Arc<Container>,
     slot: Slot,
     meter: Arc<Meter>,
     limit: TimeLimit,
@@ -233,38 +197,27 @@ pub(super) async fn call(
     if let Err(error) = request.check(&container) {
         return Attempt::Ended(Err(error));
     }
-    let task = match try_admit(shared, container) {
-        Ok(admitted) => {
-            let may_stay = admitted.may_run_on_caller();
-            let (running, mut guest) = admitted.begin(shared, request);
-            if may_stay && let Some(outcome) = running.run_on_caller(shared, &mut guest) {
-                let result = running.finish(shared, outcome);
-                slices::yield_after_a_slice().await;
-                return Attempt::Ended(result);
-            }
-            let continued = running.continue_with(Arc::clone(shared), guest);
-            shared.services.spawn(continued)
+    let task = if let Some(admitted) = try_admit(shared, &container) {
+        let may_stay = may_run_on_caller(&container, &admitted.start);
+        let (running, mut guest) = Running::begin(shared, container, admitted, request);
+        if may_stay && let Some(outcome) = running.run_on_caller(shared, &mut guest) {
+            let result = running.finish(shared, outcome);
+            slices::yield_after_a_slice().await;
+            return Attempt::Ended(result);
         }
-        Err(container) => {
-            let queued = queue(Arc::clone(shared), container, request);
-            shared.services.spawn(in_callers_span(queued))
-        }
+        let continued = running.continue_with(Arc::clone(shared), guest);
+        shared.services.spawn(continued)
+    } else {
+        let queued = queue(Arc::clone(shared), container, request);
+        shared.services.spawn(in_callers_span(queued))
     };
     let stopped = |_| Attempt::Ended(Err(CallError::unknown(NODE_STOPPED)));
     AbortOnDropHandle::new(task).await.unwrap_or_else(stopped)
 }
 
-/// Admits a call if that needs no waiting, and otherwise gives the container back.
-fn try_admit(shared: &Arc<Shared>, container: Arc<Container>) -> Result<Admitted, Arc<Container>> {
-    let Ok(idle) = library(&container).pool.try_admit() else {
-        return Err(container);
-    };
-    let slot = Slot::new(container);
-    let start = idle.map(Start::Idle);
-    match start.or_else(|| slot.try_new_instance(shared).map(Start::New)) {
-        Some(start) => Ok(Admitted { slot, start }),
-        None => Err(Arc::clone(&slot.container)),
-    }
+fn try_admit(shared: &Arc<Shared>, container: &Arc<Container>) -> Option<Admitted> {
+    let admission = &library(container).admission;
+    admission.try_admit(shared, container, Turn::InOrder)
 }
 
 /// Waits until the call is admitted, and runs it.
@@ -285,7 +238,7 @@ async fn queue(
         Err(refusal) => return Attempt::Refused(request.job, refusal),
     };
     request.deduct(began.elapsed());
-    let (running, guest) = admitted.begin(&shared, request);
+    let (running, guest) = Running::begin(&shared, container, admitted, request);
     running.continue_with(shared, guest).await
 }
 
@@ -295,61 +248,35 @@ async fn admit_in_time(
     weight: u32,
     callers_timeout: Option<Duration>,
 ) -> Result<Admitted, Refusal> {
-    let pods_limit = TimeLimit::of_pod(library(container).wait_limit(container));
-    let patience = pods_limit.capped(callers_timeout).duration;
-    let admitted = timeout(patience, admit(shared, container, weight)).await;
-    admitted.map_err(|_| {
-        let reason = format!("the container had no free instance for {patience:.1?}");
-        Refusal::Busy(match library(container).instance_shortage() {
-            Some(shortage) => format!("{reason}: {shortage}"),
-            None => reason,
-        })
-    })?
-}
-
-async fn admit(
-    shared: &Arc<Shared>,
-    container: &Arc<Container>,
-    weight: u32,
-) -> Result<Admitted, Refusal> {
     let library = library(container);
     library.is_called.notify_one();
-    let ticket = library.pool.enqueue(weight).await?;
-    let idle = ticket.admit().await?;
-    let slot = Slot::new(Arc::clone(container));
-    if let Some(idle) = idle {
-        let start = Start::Idle(idle);
-        return Ok(Admitted { slot, start });
-    }
-    let code = shared.compiler.load(container.program()).await;
-    let code = code.map_err(|error| Refusal::Other(error.to_string()))?;
-    let start = tokio::select! {
-        biased;
-        idle = ticket.idle_instance() => Start::Idle(idle?),
-        permit = library.instances().acquire() => Start::New(NewInstance {
-            shared: Arc::clone(shared),
-            container: Arc::clone(container),
-            code,
-            permit: permit.ok_or(Rejection::Closed)?,
-        }),
+    let pods_limit = TimeLimit::of_pod(library.wait_limit(container));
+    let wait = Wait {
+        turn: Turn::InOrder,
+        weight,
+        patience: pods_limit.capped(callers_timeout).duration,
     };
-    Ok(Admitted { slot, start })
+    Ok(library.admission.admit(shared, container, wait).await?)
 }
 
-impl Admitted {
-    fn may_run_on_caller(&self) -> bool {
-        match &self.start {
-            Start::Idle(idle) => library(&self.slot.container).stalls.allow(idle.held_bytes),
-            // It leaves by itself once it is large.
-            Start::New(_) => true,
-        }
+fn may_run_on_caller(container: &Container, start: &Start) -> bool {
+    match start {
+        Start::Idle(idle) => library(container).stalls.allow(idle.held_bytes),
+        // It leaves by itself once it is large.
+        Start::New(_) => true,
     }
+}
 
-    fn begin<'a>(self, shared: &Shared, request: Request<'a>) -> (Running, ScopedGuest<'a>) {
-        let container = &self.slot.container;
-        let settings = &library(container).settings;
+impl Running {
+    fn begin<'a>(
+        shared: &Shared,
+        container: Arc<Container>,
+        admitted: Admitted,
+        request: Request<'a>,
+    ) -> (Self, ScopedGuest<'a>) {
+        let library = library(&container);
         container.account.count_request();
-        let shared_instance = library(container).identify_shared(container, &self.start);
+        let shared_instance = library.identify_shared(&container, &admitted.start);
         let CallOptions {
             timeout,
             fuel,
@@ -361,38 +288,37 @@ impl Admitted {
         let meter = Arc::<Meter>::default();
         let work = Work {
             job: Some(request.job),
-            fuel: fuel.into_iter().chain(settings.fuel).min(),
+            fuel: fuel.into_iter().chain(library.settings.fuel).min(),
             meter: Arc::clone(&meter),
             context,
         };
         let guest = guest(
             shared,
-            container,
-            self.start,
+            &container,
+            admitted.start,
             work,
             observer.parent_of(&span),
         );
-        let running = Running {
-            limit: TimeLimit::of_pod(settings.timeout).capped(timeout),
-            slot: self.slot,
+        let running = Self {
+            limit: TimeLimit::of_pod(library.timeout()).capped(timeout),
+            container,
+            slot: admitted.slot,
             meter,
             span,
             shared_instance,
         };
         (running, guest)
     }
-}
 
-impl Running {
     fn run_on_caller(&self, shared: &Shared, guest: &mut Guest) -> Option<wasmtime::Result<Done>> {
         let outcome = shared.services.enter(|| guest.run_on_caller());
-        let stalls = &library(&self.slot.container).stalls;
+        let stalls = &library(&self.container).stalls;
         stalls.record(self.meter.cpu_time());
         outcome
     }
 
     async fn continue_with(self, shared: Arc<Shared>, guest: Guest) -> Attempt<Output, Job> {
-        let container = &self.slot.container;
+        let container = &self.container;
         let outcome = supervise(&shared, container, guest, &self.meter, self.limit).await;
         Attempt::Ended(self.finish(&shared, outcome))
     }
@@ -402,20 +328,19 @@ impl Running {
         shared: &Arc<Shared>,
         outcome: wasmtime::Result<Done>,
     ) -> Result<Metered<Output>, CallError> {
-        let container = &self.slot.container;
+        let container = &self.container;
         let library = library(container);
         let usage = CallUsage::read(&self.meter, &container.account, self.shared_instance);
-        let done = outcome.map_err(|error| {
-            let error = library.failed(shared, container, error);
-            self.span.fail(&format!("{:?}", error.kind()));
-            error.with_usage(usage)
-        })?;
-        let is_reusable = |instance: &LiveInstance| library.can_reuse(container, instance);
-        self.slot.reusable = done.instance.filter(is_reusable);
-        Ok(Metered {
-            value: done.output,
-            usage,
-        })
+        let (instance, result) = match outcome {
+            Ok(done) => (done.instance, Ok(Metered::new(done.output, usage))),
+            Err(error) => {
+                let error = library.failed(shared, container, error);
+                self.span.fail(&format!("{:?}", error.kind()));
+                (None, Err(error.with_usage(usage)))
+            }
+        };
+        self.slot.finish(container, &self.meter, instance);
+        result
     }
 }
 
@@ -440,7 +365,7 @@ async fn enter_and_report(
     start: Start,
     work: Work<'_>,
 ) -> wasmtime::Result<Done> {
-    let library = library(&container);
+    let admission = &library(&container).admission;
     let meter = Arc::clone(&work.meter);
     let mut guest = pin!(enter(start, work));
     let mut wakes = WakeTracker::default();
@@ -452,8 +377,8 @@ async fn enter_and_report(
         // A guest whose slice has ended wakes itself.
         let is_waiting = polled.is_pending() && !wakes.is_due(cx.waker());
         // A further call would need memory too, and the node's last instances are for other pods.
-        if is_waiting && meter.awaited_memory().is_none() && !library.instances().are_scarce() {
-            suspension = Some(library.pool.suspend());
+        if is_waiting && meter.awaited_memory().is_none() && !admission.instances().are_scarce() {
+            suspension = Some(admission.pool.suspend());
         }
         polled
     })

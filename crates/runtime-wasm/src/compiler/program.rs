@@ -30,8 +30,8 @@ pub(crate) struct Program {
     /// The address of that code, or 0, so that a call can compare it without the lock.
     code_address: AtomicUsize,
     is_library: bool,
-    /// Whether the program is a WASI 0.3 service, whose instances each serve many requests.
-    pub(crate) reuses_instances: bool,
+    /// Whether the program is a WASI 0.3 service, whose instances serve several requests at once.
+    pub(crate) is_concurrent: bool,
     /// Whether a library's code was requested since the last sweep for idle libraries.
     is_used: AtomicBool,
     /// A library's code on disk, once it has been unloaded.
@@ -68,7 +68,7 @@ impl Program {
             code: RwLock::new(Some(Arc::clone(&code))),
             code_address: AtomicUsize::new(Arc::as_ptr(&code).addr()),
             is_library: matches!(code.linked, Ok(Linked::Library(_))),
-            reuses_instances: matches!(code.handler(), Some(Handler::Wasi3(_))),
+            is_concurrent: matches!(code.handler(), Some(Handler::Wasi3(_))),
             is_used: AtomicBool::new(false),
             saved: Mutex::default(),
             loading: tokio::sync::Mutex::default(),
@@ -249,6 +249,15 @@ impl Code {
         match &self.linked {
             Ok(Linked::Service { handler, .. }) => Some(handler),
             _ => None,
+        }
+    }
+
+    /// Returns the linked component of a service or a library.
+    pub(crate) fn callable(&self) -> Option<&wasmtime::component::InstancePre<Guest>> {
+        match self.linked.as_ref().ok()? {
+            Linked::Library(pre) => Some(pre),
+            Linked::Service { handler, .. } => Some(handler.instance_pre()),
+            Linked::Module(_) | Linked::Command(_) => None,
         }
     }
 

@@ -15,6 +15,7 @@ use wasmtime::{AsContextMut as _, Store, StoreContextMut};
 use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::{WasiCtxView, WasiView};
 use wasmtime_wasi_http::p2::body::{HostOutgoingBody, StreamContext};
+use wasmtime_wasi_http::p2::types::HostResponseOutparam;
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use crate::calls::options::ContextValue;
@@ -36,6 +37,12 @@ use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::sockets::{GuestNetwork, Sockets};
 use crate::wasi::stdio::StandardStreams;
+
+/// The maximum number of the host's resources per instance, such as files, sockets and streams.
+///
+/// Exceeding it is a trap, so a pod must reach its limit of 1,024 sockets first. In WASI 0.2, a
+/// connection with its streams, their pollables and a timeout takes eight.
+const RESOURCES_MAX: usize = 12_288;
 
 /// The data of each store: the `T` of wasmtime's `Store<T>` and `Linker<T>`. Host functions reach
 /// their state through a getter.
@@ -264,6 +271,17 @@ impl Guest {
             let (unused, _) = HostOutgoingBody::new(StreamContext::Response, None, 1, 1);
             std::mem::replace(body, unused).abort();
         }
+    }
+
+    /// Returns whether a WASI 0.2 handler has returned without finishing its response, which ends
+    /// only with the store, or has leaked so many resources that a later request could hit the limit.
+    pub(crate) fn has_leftovers(&mut self) -> bool {
+        let mut resources = self.wasi.ctx().table.iter_mut().enumerate();
+        resources.any(|(count, resource)| {
+            count >= RESOURCES_MAX / 2
+                || resource.is::<HostOutgoingBody>()
+                || resource.is::<HostResponseOutparam>()
+        })
     }
 
     /// Returns the guest's sockets on its pod's network.

@@ -265,6 +265,8 @@ impl Account {
             requests: Some(self.requests.load(Ordering::Relaxed)),
             traps: Some(self.traps.load(Ordering::Relaxed)),
             http: self.observer.requests.usage().map(Box::new),
+            queued: Some(self.observer.backlog.queued()),
+            shed: Some(self.observer.backlog.shed()),
             fuel: self.metered.then(|| self.fuel_used.load(Ordering::Relaxed)),
         }
     }

@@ -1,6 +1,6 @@
 //! Measures what a single call uses. The container's totals are in `account.rs`.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_runtime::budget::Exhausted;
@@ -19,6 +19,8 @@ pub(crate) struct Meter {
     /// The bytes that the node wants back, and the signal that it does.
     recalled_bytes: AtomicU64,
     recalled: Notify,
+    /// Whether the call fails because the container's other calls use its memory.
+    is_crowded_out: AtomicBool,
 }
 
 impl Meter {
@@ -52,6 +54,14 @@ impl Meter {
     pub(crate) async fn memory_recalled(&self) -> u64 {
         self.recalled.notified().await;
         self.recalled_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn crowd_out(&self) {
+        self.is_crowded_out.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_crowded_out(&self) -> bool {
+        self.is_crowded_out.load(Ordering::Acquire)
     }
 
     pub(crate) fn cpu_time(&self) -> Duration {

@@ -42,7 +42,7 @@
 //!
 //! Under virtual time there are no threads and no ticker, and a slice is a number of instructions.
 //! `virtual_pod.rs` then holds back the guests that are paused or shuffled.
-//! `permits.rs` only limits the number of instances.
+//! `admission.rs` only limits the number of instances.
 //!
 //! The `wasm-cpu` benchmark measures steps 1, 2 and 5, `wasm-http` step 3, `wasm-hostile` steps 4
 //! and 5, and `wasm-shares` steps 6 and 7.

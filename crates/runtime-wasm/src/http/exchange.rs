@@ -1,4 +1,5 @@
-//! Tracks a connection's requests, to tell whether a terminating service left one unanswered.
+//! Tracks a connection's requests, to tell whether their client has left, and whether a terminating
+//! service left one unanswered.
 //!
 //! When a server closes an idle connection just as the next request arrives, HTTP cannot tell the
 //! client that the request was never seen. Within one process,
@@ -19,8 +20,10 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use wasmtime_wasi_http::{Error, WasiBody};
+
+use crate::http::progress::Progress;
 
 /// How much of an unread request body is discarded so that the connection can be reused. Go uses
 /// the same limit.
@@ -28,6 +31,8 @@ const UNREAD_MAX: usize = 256 << 10;
 /// The time allowed for discarding an unread body. Without a limit, a client that never sends it
 /// would hold its connection forever.
 const UNREAD_WAIT: Duration = Duration::from_mins(1);
+/// How long a client that has closed its side of the connection waits for each part of a response.
+const HALF_CLOSED_WAIT: Duration = Duration::from_secs(2);
 
 /// The requests of one connection. The connection's own task updates them and closes the
 /// connection, so an observer of the close sees their final state.
@@ -43,6 +48,10 @@ pub(crate) struct Exchanges {
     expected: AtomicBool,
     /// Notified when the client drops the connection.
     left: Notify,
+    /// Notified when the client closes its side of the connection.
+    half_closed: Notify,
+    /// The number of heads and frames that have been sent.
+    sent: AtomicUsize,
 }
 
 impl Exchanges {
@@ -51,9 +60,33 @@ impl Exchanges {
         self.left.notify_one();
     }
 
+    /// Records that the client will send nothing more.
+    pub(crate) fn half_close(&self) {
+        self.half_closed.notify_one();
+    }
+
     /// Waits until the client has left.
+    ///
+    /// Over TCP, a client that has left looks like one that has only finished sending, until a write
+    /// fails. A guest that hangs never writes. So such a client is served only for as long as its
+    /// response keeps coming.
     pub(crate) async fn left(&self) {
-        self.left.notified().await;
+        let silence = async {
+            self.half_closed.notified().await;
+            loop {
+                let sent = self.sent.load(Ordering::Acquire);
+                sleep(HALF_CLOSED_WAIT).await;
+                let is_open = self.open.load(Ordering::Acquire) > 0;
+                if is_open && self.sent.load(Ordering::Acquire) == sent {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.left.notified() => {}
+            () = silence => {}
+        }
     }
 
     /// Records the start of a request.
@@ -88,6 +121,7 @@ impl Exchanges {
         RequestBody {
             body: Some(body),
             exchanges,
+            progress: None,
         }
     }
 
@@ -120,6 +154,7 @@ impl Exchange {
             // From now on every response says `connection: close`.
             self.exchanges.expected.store(true, Ordering::Release);
         }
+        self.exchanges.sent.fetch_add(1, Ordering::AcqRel);
         let bodyless = matches!(
             response.status(),
             StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
@@ -189,6 +224,7 @@ pub(crate) struct RequestBody {
     body: Option<Source>,
     /// Present until the body is read to its end.
     exchanges: Option<Arc<Exchanges>>,
+    progress: Option<Arc<Progress>>,
 }
 
 impl RequestBody {
@@ -197,7 +233,13 @@ impl RequestBody {
         Self {
             body: Some(Source::Connection(body)),
             exchanges: None,
+            progress: None,
         }
+    }
+
+    /// Counts each frame that the guest reads as progress.
+    pub(crate) fn report_to(&mut self, progress: &Arc<Progress>) {
+        self.progress = Some(Arc::clone(progress));
     }
 }
 
@@ -214,6 +256,9 @@ impl Body for RequestBody {
             return Poll::Ready(None);
         };
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
+        if let (Some(Ok(_)), Some(progress)) = (&frame, &this.progress) {
+            progress.advance();
+        }
         if (frame.is_none() || body.is_end_stream())
             && let Some(exchanges) = this.exchanges.take()
         {
@@ -290,6 +335,7 @@ impl Body for ResponseBody {
             None => true,
         };
         self.exchange.responded |= is_over;
+        self.exchange.exchanges.sent.fetch_add(1, Ordering::AcqRel);
         Poll::Ready(frame)
     }
 

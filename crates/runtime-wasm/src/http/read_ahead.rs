@@ -10,6 +10,8 @@ use coracle_runtime::ByteStream;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::http::exchange::Exchanges;
+
 /// The size of the read-ahead buffer, in bytes.
 const BUFFER_BYTES: usize = 8 << 10;
 /// The most bytes that are copied to join the parts of a response into one write.
@@ -27,10 +29,11 @@ struct Inner {
     to: usize,
     /// Whether the client has closed its write half.
     is_eof: bool,
+    exchanges: Arc<Exchanges>,
 }
 
 impl ReadAhead {
-    pub(crate) fn new(client: ByteStream) -> Self {
+    pub(crate) fn new(client: ByteStream, exchanges: &Arc<Exchanges>) -> Self {
         let bytes = vec![0; BUFFER_BYTES].into_boxed_slice();
         Self(Arc::new(Mutex::new(Inner {
             client: Some(client),
@@ -38,11 +41,12 @@ impl ReadAhead {
             from: 0,
             to: 0,
             is_eof: false,
+            exchanges: Arc::clone(exchanges),
         })))
     }
 
-    /// Completes when the connection breaks. A half-close does not count, because the client may
-    /// still be waiting for its response.
+    /// Completes when the connection breaks. A half-close is left to [`Exchanges::left`], because
+    /// the client may still be waiting for its response.
     ///
     /// Poll this on every wake-up of its task, before the reader: a stream wakes only its last
     /// poller.
@@ -86,6 +90,9 @@ impl Inner {
         let read = ready!(client.as_mut().poll_read(cx, &mut self.bytes[self.to..]))?;
         self.to += read;
         self.is_eof = read == 0;
+        if self.is_eof {
+            self.exchanges.half_close();
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -1,11 +1,13 @@
-//! The instance pool of a `wasi:http` 0.3 service. Each instance handles many requests, several at
-//! a time, and exits when it is idle.
+//! Hands requests to the running instances of a `wasi:http` 0.3 service. Each instance handles many
+//! requests, several at a time, and exits when it is idle.
 //!
-//! Requests wait in a single queue for a free instance, meaning one that is idle or waiting. The
-//! pool adds an instance if none is free, or if a free one turns out to be busy at the end of its
-//! slice. If a client disconnects early, its instance takes no more requests, because the runtime
-//! cannot cancel the work of just one request. That instance exits when its tasks finish, or after
-//! [`LINGER_MAX`] at the latest.
+//! A request is offered to a free instance, meaning one that is idle or waiting. It is *stranded* if
+//! none is free, or if the free one turns out to be busy at the end of its slice. It then asks
+//! `admission.rs` for a new instance, which limits its wait, and stays on offer meanwhile.
+//!
+//! If a client disconnects early, its instance takes no more requests, because wasmtime cannot
+//! cancel the work of just one request. That instance exits when its tasks finish, or is terminated
+//! once its other clients are gone too ([`Worker::abandoned`]).
 //!
 //! An instance that takes a request normally passes the rest of the queue to another one. That
 //! costs more than a short request does, so an instance whose last request was short keeps the
@@ -36,16 +38,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
+use coracle_api::annotations::calls::InstanceReuse;
 use coracle_telemetry::set_parent;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http::{Request, Response};
-use http_body::{Body, Frame, SizeHint};
-use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use wasmtime::component::Accessor;
 use wasmtime::{AsContextMut as _, Store};
 use wasmtime_wasi_http::p3::bindings::http::types::ErrorCode;
@@ -53,20 +53,18 @@ use wasmtime_wasi_http::p3::bindings::{Service, ServicePre};
 use wasmtime_wasi_http::{WasiBody, WasiHttpView as _, p3};
 
 use crate::container::guest::{Guest, charge_fuel, finish_run};
+use crate::cpu::meter::Meter;
 use crate::cpu::slices;
 use crate::cpu::wakes::WakeTracker;
 use crate::http::exchange::RequestBody;
+use crate::http::progress::{CLEANUP_MAX, Lingering};
 
-/// The number of requests that an instance handles in its lifetime, as in `wasmtime serve`.
+/// The number of requests that a pooled instance handles in its lifetime, as in `wasmtime serve`.
 const REQUESTS_MAX: usize = 128;
 /// The maximum number of concurrent requests per instance, as in `wasmtime serve`.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
-/// How long an idle instance is kept, as in `wasmtime serve`.
+/// How long an idle pooled instance is kept, as in `wasmtime serve`.
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// How long the background tasks of finished requests may keep running once a client has
-/// disconnected early and no other client remains. Without a limit, a guest that ignores failed
-/// writes would keep one instance alive per such client.
-const LINGER_MAX: Duration = Duration::from_mins(5);
 /// The number of full time slices after which an instance's queued requests go to another instance.
 /// On a busy machine, a thread that is scheduled late can use up one or two.
 const FULL_SLICES_MAX: u32 = 5;
@@ -80,14 +78,15 @@ const SHORT_REQUEST: Duration = Duration::from_micros(100);
 
 type HandlerResult = Result<Response<WasiBody>, ErrorCode>;
 
-/// A service's instances, and the requests that none of them has taken yet. The service's limits on
-/// connections and streams also limit the queue.
+/// A service's free instances, and the requests that none of them has taken yet.
 #[derive(Debug, Default)]
-pub(crate) struct Pool(Mutex<Waiting>);
+pub(crate) struct Dispatcher(Mutex<Waiting>);
 
 #[derive(Default)]
 struct Waiting {
     requests: VecDeque<Job>,
+    /// Whether some of those requests may not be stranded.
+    has_hopeful: bool,
     /// The instances that can take a request. The last one is preferred, because it ran most
     /// recently and its memory is still warm.
     free: Vec<Arc<Worker>>,
@@ -98,13 +97,16 @@ impl fmt::Debug for Waiting {
         f.debug_struct("Waiting")
             .field("requests", &self.requests.len())
             .field("free", &self.free)
-            .finish()
+            .finish_non_exhaustive()
     }
 }
 
-/// The pool's handle to an instance.
+/// The dispatcher's handle to an instance.
 #[derive(Debug, Default)]
 pub(crate) struct Worker {
+    reuse: InstanceReuse,
+    /// Says whether the instance failed for lack of memory.
+    meter: Arc<Meter>,
     load: Mutex<Load>,
     /// Whether the guest has waited since it took its last request.
     waits: AtomicBool,
@@ -129,6 +131,10 @@ struct Load {
     taken: usize,
     /// The number of requests taken in the instance's lifetime.
     given: usize,
+    /// How many of those have had their handler return.
+    answered: usize,
+    /// When the last open request ended. `None` while there is one.
+    unattended_since: Option<Instant>,
     /// Whether the instance has stopped taking requests.
     closed: bool,
     /// Whether a client disconnected before its response was complete.
@@ -153,49 +159,104 @@ struct Reply {
     result: HandlerResult,
 }
 
-/// An instance's next action.
-#[expect(clippy::large_enum_variant, reason = "it is destructured immediately")]
-enum Next {
-    /// The instance starts on this request.
-    Take(Job),
-    /// The instance continues its current work.
-    Continue,
-    /// The instance continues, and the pool needs another.
-    AddInstance,
-}
-
 /// Where a request is.
 #[derive(Debug, Default)]
-struct Location(Mutex<At>);
+pub(crate) struct Location {
+    at: Mutex<At>,
+    /// Notified when the request is stranded, and when it is taken after that.
+    changed: Notify,
+}
 
 #[derive(Debug, Default)]
 enum At {
+    /// A free instance is expected to take the request.
     #[default]
-    Queue,
+    Offered,
+    Stranded,
     Instance(Arc<Worker>),
     /// The request was canceled, or has finished.
     Nowhere,
 }
 
+impl Location {
+    /// Waits until no free instance is left for the request. If one takes it, this never completes.
+    pub(crate) async fn stranded(&self) {
+        self.wait_for(|at| matches!(at, At::Stranded)).await;
+    }
+
+    /// Waits until an instance has taken a stranded request.
+    pub(crate) async fn taken(&self) {
+        self.wait_for(|at| matches!(at, At::Instance(_))).await;
+    }
+
+    async fn wait_for(&self, holds: fn(&At) -> bool) {
+        while !holds(&self.at.lock()) {
+            self.changed.notified().await;
+        }
+    }
+
+    fn strand(&self) {
+        let mut at = self.at.lock();
+        if matches!(*at, At::Offered) {
+            *at = At::Stranded;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Returns `false` if the client has left.
+    fn move_to(&self, worker: &Arc<Worker>) -> bool {
+        let mut at = self.at.lock();
+        match *at {
+            At::Nowhere => return false,
+            At::Stranded => self.changed.notify_one(),
+            At::Offered | At::Instance(_) => {}
+        }
+        *at = At::Instance(Arc::clone(worker));
+        true
+    }
+}
+
 /// The client's end of a request.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    location: Arc<Location>,
-    response_receiver: oneshot::Receiver<HandlerResult>,
+    dispatcher: Arc<Dispatcher>,
+    pub(crate) location: Arc<Location>,
     /// Whether the response was delivered in full.
-    finished: bool,
+    pub(crate) finished: bool,
+}
+
+impl Ticket {
+    /// Returns whether the request's instance has trapped or was terminated.
+    pub(crate) fn has_failed(&self) -> bool {
+        let at = self.location.at.lock();
+        matches!(&*at, At::Instance(worker) if worker.has_failed.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn is_crowded_out(&self) -> bool {
+        let at = self.location.at.lock();
+        matches!(&*at, At::Instance(worker) if worker.meter.is_crowded_out())
+    }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let at = std::mem::replace(&mut *self.location.0.lock(), At::Nowhere);
+        let at = std::mem::replace(&mut *self.location.at.lock(), At::Nowhere);
         if let At::Instance(worker) = at {
             worker.leave(self.finished);
+        } else {
+            self.dispatcher.retract(&self.location);
         }
     }
 }
 
 impl Worker {
+    pub(crate) fn new(reuse: InstanceReuse) -> Self {
+        Self {
+            reuse,
+            ..Self::default()
+        }
+    }
+
     /// Sends a reply when the slice ends. A guest writes the body after its handler has returned,
     /// so a connection that was woken now would need a system call for each part of the response.
     fn reply(&self, reply: Reply) {
@@ -216,7 +277,10 @@ impl Worker {
         let mut load = self.load.lock();
         let was_full = load.taken == CONCURRENT_REQUESTS_MAX;
         load.taken -= 1;
-        load.left |= !finished;
+        // A shared instance keeps its state when a client leaves a stream, which is how most end.
+        let is_harmless = self.reuse == InstanceReuse::Shared && !load.has_unanswered();
+        load.left |= !finished && !is_harmless;
+        load.unattended_since = (load.taken == 0).then(Instant::now);
         load.closed |= load.left;
         if load.left && load.taken == 0 {
             self.abandoned.notify_one();
@@ -237,17 +301,37 @@ impl Worker {
         self.load.lock().closed
     }
 
-    /// Completes when the instance must be terminated because its clients have left. Returns a line
-    /// for the log if this may cut short the tasks of finished requests.
-    pub(crate) async fn abandoned(&self) -> Option<String> {
-        self.abandoned.notified().await;
-        if !self.has_responded.load(Ordering::Acquire) {
-            return None;
+    /// Completes when the instance must be terminated, because it still runs and has no client.
+    /// Returns a line for the log if this may cut short the tasks of finished requests.
+    ///
+    /// Those tasks get `limit`. But they cannot be told from the work for a client that has left, so
+    /// they get only [`CLEANUP_MAX`] if such work certainly goes on, or if the instance `is_needed`.
+    pub(crate) async fn abandoned(
+        &self,
+        limit: Duration,
+        is_needed: impl Fn() -> bool,
+    ) -> Option<Lingering> {
+        let cleanup = CLEANUP_MAX.min(limit);
+        loop {
+            let _ = timeout(cleanup, self.abandoned.notified()).await;
+            let mut load = self.load.lock();
+            let Some(since) = load.unattended_since else {
+                continue;
+            };
+            if !self.has_responded.load(Ordering::Acquire) {
+                if load.has_unanswered() {
+                    return None;
+                }
+                // The instance is idle.
+                continue;
+            }
+            let is_urgent = load.left && (load.has_unanswered() || is_needed());
+            let patience = if is_urgent { cleanup } else { limit };
+            if since.elapsed() >= patience {
+                load.closed = true;
+                return Some(Lingering(patience));
+            }
         }
-        tokio::time::sleep(LINGER_MAX).await;
-        Some(format!(
-            "coracle: the node terminates an instance whose tasks are still running {LINGER_MAX:?} after its last client"
-        ))
     }
 }
 
@@ -260,10 +344,19 @@ impl Load {
         !self.closed && self.taken + queued < CONCURRENT_REQUESTS_MAX
     }
 
-    fn take(&mut self) {
+    fn has_unanswered(&self) -> bool {
+        self.answered < self.given
+    }
+
+    fn take(&mut self, reuse: InstanceReuse) {
         self.taken += 1;
         self.given += 1;
-        self.closed |= self.given >= REQUESTS_MAX;
+        self.unattended_since = None;
+        self.closed |= match reuse {
+            InstanceReuse::Shared => false,
+            InstanceReuse::Pooled => self.given >= REQUESTS_MAX,
+            _ => true,
+        };
     }
 
     fn wake_with(&mut self, waker: &Waker) {
@@ -280,25 +373,31 @@ impl Load {
 }
 
 impl Waiting {
-    /// Wakes an instance for the queued requests. Returns `true` if requests are queued but no
-    /// instance is free.
-    fn call(&self) -> bool {
-        if self.requests.is_empty() {
-            return false;
+    /// Wakes a free instance for the requests. If there is none, the first request is stranded. It
+    /// starts an instance, which calls this again if it leaves the others waiting.
+    fn call(&self) {
+        match (self.requests.front(), self.free.last()) {
+            (None, _) => {}
+            (Some(_), Some(worker)) => worker.load.lock().wake(),
+            (Some(first), None) => first.location.strand(),
         }
-        self.free.last().is_none_or(|worker| {
-            worker.load.lock().wake();
-            false
-        })
     }
 
-    /// Hands the queue to the other instances, and returns whether the pool needs another one.
+    /// Hands the queue to the other instances.
     ///
     /// An instance does this only once. Otherwise each of its polls would add an instance until the
     /// first new one had started.
-    fn withdraw(&self, worker: &Worker) -> bool {
+    fn withdraw(&self, worker: &Worker) {
         let withdrawn = std::mem::replace(&mut worker.load.lock().withdrawn, true);
-        !withdrawn && self.call()
+        if !withdrawn {
+            self.call();
+        }
+    }
+
+    fn remove(&mut self, location: &Arc<Location>) -> Option<Job> {
+        let mut requests = self.requests.iter();
+        let position = requests.position(|job| Arc::ptr_eq(&job.location, location))?;
+        self.requests.remove(position)
     }
 
     fn forget(&mut self, worker: &Arc<Worker>) {
@@ -308,24 +407,60 @@ impl Waiting {
     }
 }
 
-impl Pool {
-    /// Queues a request for the next free instance. The flag is `true` if the pool needs another
-    /// instance.
-    pub(crate) fn enqueue(&self, request: Request<RequestBody>) -> (Ticket, bool) {
-        let (response_sender, response_receiver) = oneshot::channel();
+impl Dispatcher {
+    /// Offers a request to the next free instance.
+    pub(crate) fn offer(
+        self: &Arc<Self>,
+        request: Request<RequestBody>,
+        response_sender: oneshot::Sender<HandlerResult>,
+    ) -> Ticket {
         let location = Arc::<Location>::default();
-        let ticket = Ticket {
-            location: Arc::clone(&location),
-            response_receiver,
-            finished: false,
-        };
         let mut waiting = self.0.lock();
         waiting.requests.push_back(Job {
             request,
             response_sender,
-            location,
+            location: Arc::clone(&location),
         });
-        (ticket, waiting.call())
+        if waiting.free.is_empty() {
+            location.strand();
+        } else {
+            waiting.has_hopeful = true;
+            waiting.call();
+        }
+        Ticket {
+            dispatcher: Arc::clone(self),
+            location,
+            finished: false,
+        }
+    }
+
+    /// Strands all requests, because no instance can start for now. Each then waits in the queue of
+    /// `admission.rs`, where it is counted and has a deadline.
+    pub(crate) fn strand_all(&self) {
+        let mut waiting = self.0.lock();
+        if std::mem::take(&mut waiting.has_hopeful) {
+            for job in &waiting.requests {
+                job.location.strand();
+            }
+        }
+    }
+
+    /// Takes a request back. Returns `false` if an instance has it already.
+    pub(crate) fn retract(&self, location: &Arc<Location>) -> bool {
+        let mut waiting = self.0.lock();
+        let job = waiting.remove(location);
+        // The others may have relied on this request to start an instance.
+        waiting.call();
+        drop(waiting);
+        job.is_some()
+    }
+
+    /// Gives a request to a new instance. Returns `None` if another instance has it already.
+    pub(crate) fn assign(&self, location: &Arc<Location>, worker: &Arc<Worker>) -> Option<Job> {
+        let job = self.0.lock().remove(location)?;
+        worker.load.lock().take(worker.reuse);
+        location.move_to(worker);
+        Some(job)
     }
 
     /// Returns whether an instance's open requests and the queued ones add up to more than one.
@@ -334,35 +469,23 @@ impl Pool {
         waiting.requests.len() + worker.load.lock().taken > 1
     }
 
-    /// Returns whether requests are queued but no instance is free.
-    pub(crate) fn needs_instance(&self) -> bool {
-        self.0.lock().call()
-    }
-
-    /// Decides an instance's next action, given whether it may take a request.
-    fn next(&self, worker: &Arc<Worker>, may_take: bool) -> Next {
+    /// Returns an instance's next request, given whether it may take one.
+    fn next(&self, worker: &Arc<Worker>, may_take: bool) -> Option<Job> {
         let mut waiting = self.0.lock();
         waiting.forget(worker);
         worker.keeps_queue.store(false, Ordering::Release);
         let mut load = worker.load.lock();
         if !may_take || !load.has_capacity() {
             drop(load);
-            return if waiting.withdraw(worker) {
-                Next::AddInstance
-            } else {
-                Next::Continue
-            };
+            waiting.withdraw(worker);
+            return None;
         }
         load.withdrawn = false;
         while let Some(job) = waiting.requests.pop_front() {
-            let mut at = job.location.0.lock();
-            // The client dropped its ticket while the request was queued.
-            if matches!(*at, At::Nowhere) {
+            if !job.location.move_to(worker) {
                 continue;
             }
-            *at = At::Instance(Arc::clone(worker));
-            drop(at);
-            load.take();
+            load.take(worker.reuse);
             worker.waits.store(false, Ordering::Release);
             if worker.is_quick.load(Ordering::Acquire)
                 && load.has_capacity_beyond(waiting.requests.len())
@@ -370,97 +493,27 @@ impl Pool {
                 worker.keeps_queue.store(true, Ordering::Release);
                 waiting.free.push(Arc::clone(worker));
             }
-            return Next::Take(job);
+            return Some(job);
         }
         drop(load);
         worker.waits.store(true, Ordering::Release);
         waiting.free.push(Arc::clone(worker));
-        Next::Continue
+        None
     }
 
-    /// Removes an instance that has exited or will be busy for a while. Returns whether the pool
-    /// needs another one.
-    fn lose(&self, worker: &Arc<Worker>) -> bool {
+    /// Removes an instance that has exited or will be busy for a while.
+    fn lose(&self, worker: &Arc<Worker>) {
         let mut waiting = self.0.lock();
         waiting.forget(worker);
-        waiting.withdraw(worker)
-    }
-
-    /// Fails all waiting requests, because no instance can start.
-    pub(crate) fn refuse(&self) {
-        // Take the requests out first, so that they are dropped after the lock is released.
-        let refused = std::mem::take(&mut self.0.lock().requests);
-        drop(refused);
-    }
-}
-
-impl Ticket {
-    /// Waits for the response. Returns `None` if the instance exited without responding.
-    pub(crate) async fn response(mut self, is_head: bool) -> Option<HandlerResult> {
-        match (&mut self.response_receiver).await {
-            Ok(Ok(response)) => {
-                // The server never reads the body of such a response.
-                self.finished = is_head
-                    || matches!(response.status().as_u16(), 204 | 304)
-                    || is_complete(response.body());
-                Some(Ok(
-                    response.map(|body| Taken { body, ticket: self }.boxed_unsync())
-                ))
-            }
-            Ok(Err(code)) => {
-                self.finished = true;
-                Some(Err(code))
-            }
-            Err(_) => None,
-        }
-    }
-}
-
-/// Returns whether the client has received the whole body. The server stops polling at
-/// `content-length`, which must not be mistaken for a disconnect.
-fn is_complete(body: &WasiBody) -> bool {
-    body.is_end_stream() || body.size_hint().exact() == Some(0)
-}
-
-/// A response body that holds its request's ticket until it is dropped.
-struct Taken {
-    body: WasiBody,
-    ticket: Ticket,
-}
-
-impl Body for Taken {
-    type Data = Bytes;
-    type Error = <WasiBody as Body>::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        // wasmtime ends the body of a dropped instance as if it were complete.
-        if frame.is_none()
-            && matches!(&*self.ticket.location.0.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire))
-        {
-            return Poll::Ready(Some(Err(wasmtime_wasi_http::Error::HttpResponseIncomplete)));
-        }
-        self.ticket.finished |= frame.is_none() || is_complete(&self.body);
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        waiting.withdraw(worker);
     }
 }
 
 /// Wraps a guest's future to track whether the guest is waiting or busy.
-pub(crate) struct Tracked<F, B> {
+pub(crate) struct Tracked<F> {
     guest: Pin<Box<F>>,
     worker: Arc<Worker>,
-    service: B,
+    dispatcher: Arc<Dispatcher>,
     wakes: WakeTracker,
     /// The number of slices that the guest has used up since it last waited.
     full_slices: u32,
@@ -470,12 +523,12 @@ pub(crate) struct Tracked<F, B> {
     batching_polls: u32,
 }
 
-impl<F: Future, B: PoolOwner> Tracked<F, B> {
-    pub(crate) fn new(guest: F, worker: Arc<Worker>, service: B) -> Self {
+impl<F: Future> Tracked<F> {
+    pub(crate) fn new(guest: F, worker: Arc<Worker>, dispatcher: Arc<Dispatcher>) -> Self {
         Self {
             guest: Box::pin(guest),
             worker,
-            service,
+            dispatcher,
             wakes: WakeTracker::default(),
             full_slices: 0,
             ended_slices: 0,
@@ -485,9 +538,7 @@ impl<F: Future, B: PoolOwner> Tracked<F, B> {
 
     /// Passes the queued requests to other instances, because this one has become busy.
     fn give_up_requests(&self) {
-        if self.service.pool().lose(&self.worker) {
-            self.service.more();
-        }
+        self.dispatcher.lose(&self.worker);
     }
 
     /// A guest that wakes itself has more work, so it continues until its slice ends and its output
@@ -498,7 +549,7 @@ impl<F: Future, B: PoolOwner> Tracked<F, B> {
     /// thread's other tasks, which read more requests, while other threads look for work. With a
     /// single request, that would only take CPU time from the thread that is responding.
     fn poll_slice(&mut self, cx: &Context<'_>) -> Poll<F::Output> {
-        let has_multiple_requests = self.service.pool().has_multiple_requests(&self.worker);
+        let has_multiple_requests = self.dispatcher.has_multiple_requests(&self.worker);
         self.batching_polls = if has_multiple_requests {
             BATCHING_POLLS
         } else {
@@ -552,7 +603,7 @@ impl<F: Future, B: PoolOwner> Tracked<F, B> {
     }
 }
 
-impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
+impl<F: Future> Future for Tracked<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
@@ -565,66 +616,50 @@ impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
     }
 }
 
-/// A service as its instances see it.
-pub(crate) trait PoolOwner: Send + Sync {
-    fn pool(&self) -> &Pool;
-    /// Starts another instance, if the limits allow it.
-    fn more(&self);
-}
-
-/// A test service that counts how often another instance was requested.
-#[cfg(test)]
-#[derive(Debug, Default)]
-pub(crate) struct CountingOwner {
-    pool: Pool,
-    called: std::sync::atomic::AtomicUsize,
-}
-
-#[cfg(test)]
-impl PoolOwner for Arc<CountingOwner> {
-    fn pool(&self) -> &Pool {
-        &self.pool
-    }
-
-    fn more(&self) {
-        self.called.fetch_add(1, Ordering::Relaxed);
-    }
+/// Is told how much memory the instances of a service use, in bytes.
+pub(crate) trait Sizes: Sync {
+    fn record_first_size(&self, bytes: u64);
+    /// Notes what a request would have needed in a new instance.
+    fn record_need(&self, bytes: u64);
+    /// Returns whether an instance has grown too much to take more requests.
+    fn retires(&self, first_bytes: u64, held_bytes: u64) -> bool;
 }
 
 /// A guard for a running instance. However the instance exits, its queued requests go to other
 /// instances.
-pub(crate) struct WorkerGuard<B: PoolOwner> {
+pub(crate) struct WorkerGuard {
     pub(crate) worker: Arc<Worker>,
-    pub(crate) service: B,
+    pub(crate) dispatcher: Arc<Dispatcher>,
 }
 
-impl<B: PoolOwner> Drop for WorkerGuard<B> {
+impl Drop for WorkerGuard {
     fn drop(&mut self) {
         self.worker.load.lock().closed = true;
-        if self.service.pool().lose(&self.worker) {
-            self.service.more();
-        }
+        self.dispatcher.lose(&self.worker);
     }
 }
 
-/// Creates an instance, and has it handle requests until it exits.
+/// Creates an instance, and has it handle `first` and further requests until it exits.
 pub(crate) async fn work(
     mut store: Store<Guest>,
-    service: ServicePre<Guest>,
-    worker: Arc<Worker>,
-    owner: impl PoolOwner,
+    service: &ServicePre<Guest>,
+    worker: &Arc<Worker>,
+    first: Job,
+    dispatcher: &Dispatcher,
+    sizes: &dyn Sizes,
 ) -> wasmtime::Result<()> {
+    slices::begin_request();
+    let meter = Arc::clone(&worker.meter);
+    store.data_mut().memory.instance.report_to(Some(meter));
     let service = match service.instantiate_async(&mut store).await {
         Ok(service) => service,
-        Err(error) => {
-            // Another instance would fail in the same way, so fail the queued requests.
-            owner.pool().refuse();
-            return finish_run(&mut store, Err(error)).await;
-        }
+        Err(error) => return finish_run(&mut store, Err(error)).await,
     };
-    let mut failing = FailureGuard(Some(&worker));
+    let mut failing = FailureGuard(Some(worker));
     let worked = store
-        .run_concurrent(async |accessor| handle_requests(accessor, &service, &worker, &owner).await)
+        .run_concurrent(async |accessor| {
+            handle_requests(accessor, &service, worker, first, dispatcher, sizes).await
+        })
         .await;
     let worked = finish_run(&mut store, worked.flatten()).await;
     worked.inspect(|()| failing.disarm())
@@ -652,10 +687,18 @@ async fn handle_requests(
     accessor: &Accessor<Guest>,
     service: &Service,
     worker: &Arc<Worker>,
-    owner: &impl PoolOwner,
+    first: Job,
+    dispatcher: &Dispatcher,
+    sizes: &dyn Sizes,
 ) -> wasmtime::Result<()> {
+    let first_bytes = worker.meter.peak_memory();
+    sizes.record_first_size(first_bytes);
+    // The instance's size when it was last checked, and when a handler last returned.
+    let mut checked_bytes = first_bytes;
+    let mut recorded_bytes = first_bytes;
     let function = *service.wasi_http_handler().func_handle().func();
     let mut in_flight = FuturesUnordered::new();
+    in_flight.push(handle_job(accessor, service, worker, first));
     // Use one timer for the instance's whole life, and recheck the deadline when it fires.
     let mut timer = pin!(tokio::time::sleep(IDLE_MAX));
     let mut idle_since = None;
@@ -667,7 +710,15 @@ async fn handle_requests(
                 // Charge here too, because the instance may live long without ever finishing a time
                 // slice.
                 accessor.with(|mut access| charge_fuel(access.as_context_mut()))?;
+                let held_bytes = worker.meter.peak_memory();
+                let growth = held_bytes - std::mem::replace(&mut recorded_bytes, held_bytes);
+                sizes.record_need(first_bytes + growth);
                 continue;
+            }
+            let held_bytes = worker.meter.peak_memory();
+            let has_grown = held_bytes > std::mem::replace(&mut checked_bytes, held_bytes);
+            if has_grown && !worker.is_closed() && sizes.retires(first_bytes, held_bytes) {
+                worker.load.lock().closed = true;
             }
             let is_busy = !in_flight.is_empty() && !worker.waits.load(Ordering::Acquire);
             if is_busy && worker.keeps_queue.load(Ordering::Acquire) {
@@ -686,20 +737,19 @@ async fn handle_requests(
                 && accessor
                     .poll_ready_for_concurrent_call(function, cx)
                     .is_ready();
-            match owner.pool().next(worker, may_take) {
-                Next::Take(job) => {
-                    slices::begin_request();
-                    idle_since = None;
-                    in_flight.push(handle_job(accessor, service, worker, job));
-                    continue;
-                }
-                Next::Continue => {}
-                Next::AddInstance => owner.more(),
+            if let Some(job) = dispatcher.next(worker, may_take) {
+                slices::begin_request();
+                idle_since = None;
+                in_flight.push(handle_job(accessor, service, worker, job));
+                continue;
             }
             if !in_flight.is_empty() || accessor.poll_no_interesting_tasks(cx).is_pending() {
                 return Poll::Pending;
             }
             worker.has_responded.store(false, Ordering::Release);
+            if worker.reuse == InstanceReuse::Shared && !worker.is_closed() {
+                return Poll::Pending;
+            }
             let now = Instant::now();
             let until = *idle_since.get_or_insert(now) + IDLE_MAX;
             if worker.is_closed() || now >= until {
@@ -736,7 +786,9 @@ async fn handle_job(
         response_sender,
         ..
     } = job;
+    let has_several_requests = worker.load.lock().taken > 1;
     let (request, sent) = accessor.with(|mut access| {
+        access.data_mut().memory.instance.has_several_requests = has_several_requests;
         set_parent(access.data_mut().observer().parent_in(request.headers()));
         let (request, sent) = p3::Request::from_http(access.data_mut().http().hooks, request);
         (request, Box::pin(sent) as Sent)
@@ -746,6 +798,7 @@ async fn handle_job(
     let is_quick = slices::is_interruptible() && began.elapsed() < SHORT_REQUEST;
     worker.is_quick.store(is_quick, Ordering::Release);
     worker.has_responded.store(true, Ordering::Release);
+    worker.load.lock().answered += 1;
     let result = match handled {
         Ok(response) => Ok(accessor.with(|mut access| response.into_http(&mut access, sent))?),
         Err(code) => Err(code),
@@ -758,176 +811,4 @@ async fn handle_job(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn request() -> Request<RequestBody> {
-        Request::new(RequestBody::default())
-    }
-
-    /// Returns the job that a free worker takes.
-    fn takes(pool: &Pool, worker: &Arc<Worker>) -> Option<Job> {
-        match pool.next(worker, true) {
-            Next::Take(job) => Some(job),
-            Next::Continue | Next::AddInstance => None,
-        }
-    }
-
-    #[test]
-    fn a_request_goes_to_a_free_instance_or_adds_one() {
-        let pool = Pool::default();
-        let worker = Arc::<Worker>::default();
-        let (_first, short) = pool.enqueue(request());
-        assert!(short);
-        assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_none());
-        // The worker is now waiting for more requests.
-        let (_second, short) = pool.enqueue(request());
-        assert!(!short);
-        // If the worker turns out to be busy, the pool needs another.
-        assert!(matches!(pool.next(&worker, false), Next::AddInstance));
-        let other = Arc::<Worker>::default();
-        assert!(takes(&pool, &other).is_some() && !pool.needs_instance());
-    }
-
-    #[test]
-    fn a_busy_instance_asks_for_another_only_once_after_each_request() {
-        let pool = Pool::default();
-        let worker = Arc::<Worker>::default();
-        let _tickets = [(); 3].map(|()| pool.enqueue(request()));
-        for _ in 0..2 {
-            assert!(takes(&pool, &worker).is_some());
-            assert!(matches!(pool.next(&worker, false), Next::AddInstance));
-            assert!(matches!(pool.next(&worker, false), Next::Continue));
-        }
-        assert!(!pool.lose(&worker));
-        assert!(
-            pool.lose(&Arc::default()),
-            "the new instance exited before it took the request"
-        );
-    }
-
-    #[test]
-    fn an_instance_limits_its_concurrent_and_total_requests() {
-        let pool = Pool::default();
-        let worker = Arc::<Worker>::default();
-        let mut tickets = Vec::new();
-        for number in 1..=REQUESTS_MAX + 1 {
-            if tickets.len() == CONCURRENT_REQUESTS_MAX {
-                let (_waits, _) = pool.enqueue(request());
-                assert!(takes(&pool, &worker).is_none());
-                let mut first: Ticket = tickets.remove(0);
-                first.finished = true;
-            }
-            tickets.push(pool.enqueue(request()).0);
-            assert_eq!(
-                takes(&pool, &worker).is_some(),
-                number <= REQUESTS_MAX,
-                "{number}"
-            );
-        }
-        for ticket in &mut tickets {
-            ticket.finished = true;
-        }
-        assert!(!worker.close_if_idle());
-        drop(tickets);
-        assert!(worker.close_if_idle());
-    }
-
-    #[tokio::test]
-    async fn an_instance_whose_client_disconnects_exits_after_its_last_request() {
-        let pool = Pool::default();
-        let worker = Arc::<Worker>::default();
-        let (gone, _) = pool.enqueue(request());
-        let (mut other, _) = pool.enqueue(request());
-        assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_some());
-        drop(gone);
-        assert!(worker.is_closed() && !worker.close_if_idle());
-        other.finished = true;
-        drop(other);
-        assert_eq!(worker.abandoned().await, None);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn background_tasks_get_a_grace_period_and_their_termination_is_logged() {
-        let pool = Pool::default();
-        let worker = Arc::<Worker>::default();
-        let (gone, _) = pool.enqueue(request());
-        assert!(takes(&pool, &worker).is_some());
-        worker.has_responded.store(true, Ordering::Release);
-        drop(gone);
-        let left = Instant::now();
-        assert!(worker.abandoned().await.is_some());
-        assert!(left.elapsed() >= LINGER_MAX);
-    }
-
-    fn quick_worker() -> Arc<Worker> {
-        Arc::new(Worker {
-            is_quick: AtomicBool::new(true),
-            ..Worker::default()
-        })
-    }
-
-    #[test]
-    fn a_quick_instance_keeps_the_queue_only_until_its_slice_ends() {
-        let service = Arc::<CountingOwner>::default();
-        let worker = quick_worker();
-        let _tickets = [(); 2].map(|()| service.pool.enqueue(request()));
-        assert!(takes(&service.pool, &worker).is_some());
-        assert!(!service.pool.needs_instance());
-
-        let spins = poll_fn(|cx| {
-            cx.waker().wake_by_ref();
-            Poll::<()>::Pending
-        });
-        let guest = pin!(Tracked::new(spins, worker, Arc::clone(&service)));
-        assert!(
-            guest
-                .poll(&mut Context::from_waker(Waker::noop()))
-                .is_pending()
-        );
-        assert_eq!(service.called.load(Ordering::Relaxed), 1);
-    }
-
-    #[test]
-    fn a_quick_instance_shares_a_queue_that_it_has_no_room_for() {
-        let pool = Pool::default();
-        let _tickets = [(); CONCURRENT_REQUESTS_MAX + 1].map(|()| pool.enqueue(request()));
-        assert!(takes(&pool, &quick_worker()).is_some());
-        assert!(pool.needs_instance());
-    }
-
-    #[test]
-    fn a_queued_request_is_skipped_if_its_client_disconnects() {
-        let pool = Pool::default();
-        let worker = Arc::<Worker>::default();
-        drop(pool.enqueue(request()));
-        assert!(takes(&pool, &worker).is_none() && !worker.is_closed());
-    }
-
-    #[test]
-    fn a_request_moves_to_another_instance_if_the_free_one_stays_busy() {
-        let service = Arc::<CountingOwner>::default();
-        let worker = Arc::<Worker>::default();
-        assert!(takes(&service.pool, &worker).is_none());
-        assert!(!service.pool.enqueue(request()).1);
-        let guest = poll_fn(|cx| {
-            assert!(slices::is_over());
-            cx.waker().wake_by_ref();
-            Poll::<()>::Pending
-        });
-        let mut guest = pin!(Tracked::new(
-            guest,
-            Arc::clone(&worker),
-            Arc::clone(&service)
-        ));
-        for called in [0, 0, 0, 0, 1, 1] {
-            assert!(
-                guest
-                    .as_mut()
-                    .poll(&mut Context::from_waker(Waker::noop()))
-                    .is_pending()
-            );
-            assert_eq!(service.called.load(Ordering::Relaxed), called);
-        }
-    }
-}
+mod tests;

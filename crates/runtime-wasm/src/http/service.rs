@@ -1,7 +1,8 @@
-//! Serves `wasi:http` components over HTTP/1.1 and HTTP/2 on the container's ports. Each request
-//! gets a new instance (0.2) or a reused one (0.3, `reuse.rs`).
+//! Serves `wasi:http` components over HTTP/1.1 and HTTP/2 on the container's ports. `handling.rs`
+//! takes each request to an instance.
 
 mod components;
+mod handling;
 mod outcome;
 mod triggers;
 
@@ -10,18 +11,19 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_api::annotations::calls::{CallSettings, InstanceReuse};
 use coracle_http::buffers::{Buffers, Disconnect, NoRoom, UNSENT_BYTES_MAX};
 use coracle_http::headers::join_cookies;
 use coracle_os::task::is_inline;
 use coracle_os::watch;
-use coracle_runtime::{ByteStream, Exit, HttpBody, OpenPort, Responder, Serving, Unserved};
+use coracle_runtime::budget::Borrower as _;
+use coracle_runtime::{
+    ByteStream, Exit, HttpBody, OpenPort, Responder, RuntimeEvent, Serving, Unserved,
+};
 use coracle_sandbox::clients::Clients;
-use coracle_telemetry::in_trace;
-use futures_util::FutureExt as _;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -30,28 +32,24 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
-use wasmtime::Store;
-use wasmtime_wasi_http::p2::bindings::http::types::{ErrorCode, Scheme};
-use wasmtime_wasi_http::{WasiBody, WasiHttpView};
+use wasmtime_wasi_http::WasiBody;
 
-use self::outcome::Outcome;
-use crate::compiler::program::{Code, Handler};
-use crate::container::guest::{Guest, charge_last_fuel, finish_run};
+use self::handling::Origin;
+use crate::admission::Admission;
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, exit, termination_requested};
-use crate::cpu::slices::{self, Sliced};
 use crate::cpu::wakes::PollOnWake;
 use crate::http::exchange::{Exchanges, RequestBody, Source};
 use crate::http::http2::{self, Admitted};
 use crate::http::read_ahead::ReadAhead;
-use crate::http::reuse;
-use crate::http::reuse::{Pool, PoolOwner, Tracked, Worker, WorkerGuard};
-use crate::memory::permits::{Instances, Permit};
+use crate::http::reuse::Dispatcher;
+use crate::memory::NoMemoryForCall;
+use crate::memory::permits::Instances;
 use crate::network::{HttpService, pipe};
+use crate::observe::backlog::Backlog;
 use crate::shared::Shared;
-use crate::wasi::panics;
 
 /// The port of a service whose container declares none.
 const DEFAULT_PORT: u16 = 8080;
@@ -92,14 +90,14 @@ enum Phase {
 pub(crate) struct Service {
     shared: Arc<Shared>,
     container: Arc<Container>,
-    /// The reusable instances of a WASI 0.3 handler.
-    pool: Pool,
+    calls: CallSettings,
+    admission: Arc<Admission>,
+    /// The running instances of a WASI 0.3 handler.
+    dispatcher: Arc<Dispatcher>,
     /// The components of an application. They have no ports, and share this service's permits,
     /// phase and exit.
     components: Vec<Arc<Service>>,
     instances: Arc<Instances>,
-    /// Whether a task is already waiting for a permit to start another instance.
-    waits_for_permit: AtomicBool,
     phase: watch::Sender<Phase>,
     connections: Arc<Semaphore>,
     clients: Arc<Clients>,
@@ -123,13 +121,15 @@ impl std::fmt::Debug for Service {
 pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> Exit {
     let weight = container.weight();
     let owner = container.account.memory.owner();
+    let instances = Arc::new(Instances::new(&shared.instances, owner, weight));
     let service = Service {
         shared: Arc::clone(shared),
         container: Arc::clone(container),
-        pool: Pool::default(),
+        calls: container.calls,
+        admission: admission_of(container, container.calls, &instances),
+        dispatcher: Arc::default(),
         components: Vec::new(),
-        instances: Arc::new(Instances::new(&shared.instances, owner, weight)),
-        waits_for_permit: AtomicBool::new(false),
+        instances,
         phase: watch::Sender::new(Phase::Serving),
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
         clients: Arc::default(),
@@ -155,9 +155,27 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
             return exit::failed(&message);
         }
     }
+    for service in service.components.iter().chain([&service]) {
+        service.drop_idle_instances(&service.admission);
+    }
     service.start_triggers();
     let served = PortGuard(service);
     served.0.serve_until_closed().await
+}
+
+/// Returns the admission for the requests to a container's program.
+fn admission_of(
+    container: &Container,
+    calls: CallSettings,
+    instances: &Arc<Instances>,
+) -> Arc<Admission> {
+    // Guests expect what `wasmtime serve` does for their version of WASI.
+    let default = if container.application.is_none() && container.program().is_concurrent {
+        InstanceReuse::Pooled
+    } else {
+        InstanceReuse::Fresh
+    };
+    Admission::of_handler(calls.reuse.unwrap_or(default), instances)
 }
 
 /// A guard that releases a service's ports. The network and the service would otherwise keep each
@@ -178,9 +196,8 @@ impl HttpService for Service {
         let charge = self.buffers().connect(CONNECTION_BYTES + PIPE_BYTES).ok()?;
         let exchanges = Arc::<Exchanges>::default();
         let (theirs, ours) = pipe::pair(&exchanges);
-        let left = Arc::clone(&exchanges);
-        let left = PollOnWake::new(async move { left.left().await });
-        let connection = Arc::clone(&self).connection(ours, from, left, exchanges);
+        let broken = std::future::pending();
+        let connection = Arc::clone(&self).connection(ours, from, broken, exchanges);
         self.shared.services.spawn(async move {
             drop(connection.await);
             drop(charge);
@@ -204,9 +221,10 @@ impl HttpService for Service {
         let Ok(charge) = self.buffers().connect(CONNECTION_BYTES) else {
             return Err(client);
         };
-        let line = ReadAhead::new(client);
+        let exchanges = Arc::<Exchanges>::default();
+        let line = ReadAhead::new(client, &exchanges);
         let broken = line.broken();
-        let connection = Arc::clone(&self).connection(line, from, broken, Arc::default());
+        let connection = Arc::clone(&self).connection(line, from, broken, exchanges);
         let task = self.shared.services.spawn(async move {
             let drained = connection.await;
             drop(charge);
@@ -246,12 +264,55 @@ impl HttpService for Service {
 
     fn close(&self) {
         self.phase.send_replace(Phase::Closed);
+        self.admission.pool.close();
+        for component in &self.components {
+            component.admission.pool.close();
+        }
     }
 }
 
 impl Service {
     fn buffers(&self) -> &Arc<Buffers> {
         self.container.account.memory.buffers()
+    }
+
+    fn backlog(&self) -> &Backlog {
+        &self.container.account.observer.backlog
+    }
+
+    /// Drops the idle instances of a pool in the background, and all of them when the service closes.
+    fn drop_idle_instances(self: &Arc<Self>, admission: &Arc<Admission>) {
+        if admission.reuse == InstanceReuse::Fresh {
+            return;
+        }
+        let service = Arc::clone(self);
+        let admission = Arc::clone(admission);
+        self.shared.services.spawn(async move {
+            tokio::select! {
+                biased;
+                () = service.reached(Phase::Closed) => {}
+                never = admission.drop_idle_instances(&service.container) => match never {},
+            }
+            admission.pool.close();
+            admission.pool.drop_idle();
+        });
+    }
+
+    /// Tells the node whenever the service becomes overloaded, or recovers.
+    async fn watch_load(&self) -> Infallible {
+        let mut reported = None;
+        let watching = self.backlog().watch(|overload| {
+            // A client that has stopped reading must not keep an instance that others wait for.
+            if self.backlog().queued() > 0 {
+                self.buffers().give_back(u64::MAX);
+            }
+            if std::mem::replace(&mut reported, overload) != overload {
+                let id = self.container.id().clone();
+                let event = RuntimeEvent::LoadReported { id, overload };
+                self.shared.host.event(event);
+            }
+        });
+        watching.await
     }
 
     async fn serve_until_closed(&self) -> Exit {
@@ -266,6 +327,7 @@ impl Service {
                 let _ = tokio::time::timeout(CLOSE_MAX, self.connections.acquire_many(CONNECTIONS_MAX)).await;
                 return exit;
             }
+            never = self.watch_load() => match never {},
         };
         if termination == TerminationRequest::Kill {
             return exit::killed();
@@ -314,13 +376,14 @@ impl Service {
         self: Arc<Self>,
         stream: S,
         from: Option<SocketAddr>,
-        mut left: impl Future<Output = ()> + Unpin,
+        broken: impl Future<Output = ()> + Unpin,
         exchanges: Arc<Exchanges>,
     ) -> Option<(S, Bytes)>
     where
         S: http2::Stream + 'static,
     {
         let client = Disconnect::default();
+        let mut left = futures_util::future::select(broken, PollOnWake::new(exchanges.left()));
         let mut disconnected = PollOnWake::new(client.0.cancelled());
         let service = service_fn(|request: Request<Incoming>| {
             let service = Arc::clone(&self);
@@ -343,11 +406,10 @@ impl Service {
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_MAX);
         let mut connection = builder.serve_connection(TokioIo::new(stream), service);
-        // A client's EOF may be a half-close, and hyper never learns of the full close, so watch
-        // `left` as well.
+        // hyper takes every EOF for a half-close, so `left` decides whether the client has gone.
         let finished = tokio::select! {
             biased;
-            () = &mut left => return None,
+            _ = &mut left => return None,
             () = &mut disconnected => return None,
             finished = poll_fn(|cx| connection.poll_without_shutdown(cx)) => Some(finished),
             () = PollOnWake::new(self.reached(Phase::Draining)) => None,
@@ -357,7 +419,7 @@ impl Service {
             Pin::new(&mut connection).graceful_shutdown();
             tokio::select! {
                 biased;
-                () = &mut left => return None,
+                _ = &mut left => return None,
                 () = &mut disconnected => return None,
                 _ = poll_fn(|cx| connection.poll_without_shutdown(cx)) => {}
                 () = PollOnWake::new(self.reached(Phase::Closed)) => return None,
@@ -435,6 +497,7 @@ impl Service {
         from: Option<SocketAddr>,
     ) -> Response<WasiBody> {
         let observed = self.container.account.observer.begin(request, from);
+        self.backlog().count_shed();
         let response = plain(
             StatusCode::SERVICE_UNAVAILABLE,
             "the service has too many open requests\n",
@@ -457,7 +520,8 @@ impl Service {
         self.container.account.count_request();
         let observed = self.container.account.observer.begin(&mut request, from);
         // A probe does not wait behind clients, or they could get the container restarted.
-        let transfer = if observed.is_some() {
+        let origin = observed.as_ref().map_or(Origin::Probe, |_| Origin::Client);
+        let transfer = if origin == Origin::Client {
             match self.buffers().admit(REQUEST_BYTES, client).await {
                 Ok(transfer) => Some(transfer),
                 Err(error) => return self.container.finish_request(observed, self.refuse(&error)),
@@ -467,11 +531,9 @@ impl Service {
         };
         let response = if let Some(application) = &self.container.application {
             // Boxed, so that requests to ordinary services do not reserve space for this future.
-            Box::pin(self.respond_by_route(application, request, from)).await
-        } else if self.reuses_instances() {
-            self.respond_pooled(request).await
+            Box::pin(self.respond_by_route(application, request, from, origin)).await
         } else {
-            self.respond_unpooled(request, None).await
+            self.handle(request, origin).await
         };
         let response = match transfer {
             Some(transfer) => response.map(|body| transfer.send(body).boxed_unsync()),
@@ -482,6 +544,7 @@ impl Service {
 
     /// Responds to a request that got no memory. Only the log has the amounts.
     fn refuse(&self, error: &NoRoom) -> Response<WasiBody> {
+        self.backlog().count_shed();
         let line = format!("coracle: a request was refused: {error}");
         self.container.stderr().line(&line);
         plain(
@@ -490,155 +553,15 @@ impl Service {
         )
     }
 
-    fn reuses_instances(&self) -> bool {
-        self.container.program().reuses_instances
-    }
-
-    /// Handles a request with a pooled instance.
-    async fn respond_pooled(
-        self: &Arc<Self>,
-        mut request: Request<RequestBody>,
-    ) -> Response<WasiBody> {
-        if !name_host(&mut request) {
-            return plain(StatusCode::BAD_REQUEST, "invalid Host header\n");
+    /// Records a failed handler in the log and in an Event. If the guest exceeded a limit, this also
+    /// terminates the container.
+    fn broken(&self, error: wasmtime::Error) {
+        // That is overload, and no fault of the guest.
+        if let Some(crowded) = error.downcast_ref::<NoMemoryForCall>() {
+            self.backlog().count_shed();
+            let line = format!("coracle: the node terminates an instance: {crowded}");
+            return self.container.stderr().line(&line);
         }
-        let is_head = request.method() == http::Method::HEAD;
-        let outcome = Outcome::of(self, &request);
-        let (ticket, needs_instance) = self.pool.enqueue(request);
-        if needs_instance {
-            self.more();
-        }
-        outcome.respond(ticket.response(is_head).await)
-    }
-
-    /// Starts a pooled instance.
-    fn start(self: &Arc<Self>, permit: Permit) {
-        let code = self.container.program().code();
-        let Some(Handler::Wasi3(handler)) = code.handler() else {
-            return self.pool.refuse();
-        };
-        let store = match self.container.store(&code, &self.shared) {
-            Ok(store) => store,
-            Err(error) => {
-                self.broken(error);
-                return self.pool.refuse();
-            }
-        };
-        let worker = Arc::<Worker>::default();
-        let guest = reuse::work(
-            store,
-            handler.clone(),
-            Arc::clone(&worker),
-            Arc::clone(self),
-        );
-        // The instance sets the parent for each request that it takes.
-        let guest = Arc::clone(self).run_and_record(in_trace(None, guest), permit);
-        let guest = Tracked::new(guest, Arc::clone(&worker), Arc::clone(self));
-        let guest = Sliced::new(
-            guest,
-            Arc::clone(&self.container.account),
-            self.shared.slicing.clone(),
-        );
-        let at_work = WorkerGuard {
-            worker,
-            service: Arc::clone(self),
-        };
-        self.shared.services.spawn(async move {
-            let WorkerGuard { worker, service } = &at_work;
-            tokio::select! {
-                biased;
-                () = PollOnWake::new(service.reached(Phase::Closed)) => {}
-                overdue = PollOnWake::new(worker.abandoned()) => if let Some(reason) = overdue {
-                    service.container.stderr().line(&reason);
-                },
-                () = guest => {}
-            }
-        });
-    }
-
-    /// Handles a request with a fresh instance. Waits for a permit if none is given.
-    async fn respond_unpooled(
-        self: &Arc<Self>,
-        request: Request<RequestBody>,
-        permit: Option<Permit>,
-    ) -> Response<WasiBody> {
-        let permit = if permit.is_some() {
-            permit
-        } else {
-            self.instances.acquire().await
-        };
-        let Some(permit) = permit else {
-            return plain(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "the pod is shutting down\n",
-            );
-        };
-        // A connection with pipelined requests must not run one instance after another.
-        let starts_here = self.may_run_guest_here();
-        if starts_here {
-            slices::yield_after_a_slice().await;
-        }
-        let code = self.container.program().code();
-        let outcome = Outcome::of(self, &request);
-        let (sender, receiver) = oneshot::channel();
-        let store = match self.container.store(&code, &self.shared) {
-            Ok(store) => store,
-            Err(error) => return self.broken(error),
-        };
-        let parent = self.container.account.observer.parent_in(request.headers());
-        let guest = in_trace(parent, handle(store, code, request, sender));
-        let guest = Arc::clone(self).run_and_record(guest, permit);
-        let mut guest = Sliced::new(
-            guest,
-            Arc::clone(&self.container.account),
-            self.shared.slicing.clone(),
-        );
-        // Most handlers finish in one slice. They then need no task, and wake none.
-        let is_open = *self.phase.borrow() != Phase::Closed;
-        if starts_here && is_open && guest.run_on_caller().is_some() {
-            return outcome.respond(receiver.await.ok());
-        }
-        let service = Arc::clone(self);
-        let task = self.shared.services.spawn(async move {
-            tokio::select! {
-                biased;
-                () = PollOnWake::new(service.reached(Phase::Closed)) => {}
-                () = guest => {}
-            }
-        });
-        // If the client disconnects before the response arrives, abort the guest.
-        let guard = AbortOnDrop(Some(task.abort_handle()));
-        let handler_result = receiver.await.ok();
-        if handler_result.is_some() {
-            guard.keep();
-        }
-        outcome.respond(handler_result)
-    }
-
-    /// Guests stay off the Ingress's threads, where a busy one would delay all other backends.
-    fn may_run_guest_here(&self) -> bool {
-        !self.shared.slicing.is_by_fuel() && self.shared.services.is_current()
-    }
-
-    /// Runs an instance and records its failure here, because the waiting client may leave at once.
-    ///
-    /// The future of an `async fn` would reserve space for `guest` twice.
-    fn run_and_record(
-        self: Arc<Self>,
-        guest: impl Future<Output = wasmtime::Result<()>>,
-        permit: Permit,
-    ) -> impl Future<Output = ()> {
-        panics::caught(guest).map(move |result| {
-            if let Err(error) = result {
-                self.broken(error);
-            }
-            drop(permit);
-        })
-    }
-
-    /// Records a failed request in the log and in an Event. If the guest exceeded a limit, this
-    /// also terminates the container.
-    fn broken(&self, error: wasmtime::Error) -> Response<WasiBody> {
         self.container.report_trap(&error);
         let fatal = exit::over_a_limit(&error);
         self.container
@@ -648,42 +571,6 @@ impl Service {
         if fatal.is_some() {
             self.fatal.send_replace(fatal);
         }
-        plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest failed\n")
-    }
-}
-
-impl PoolOwner for Arc<Service> {
-    fn pool(&self) -> &Pool {
-        &self.pool
-    }
-
-    /// If the instance limit has been reached, this waits in the background until another instance
-    /// exits.
-    fn more(&self) {
-        if *self.phase.borrow() == Phase::Closed {
-            return self.pool.refuse();
-        }
-        if let Some(permit) = self.instances.try_acquire() {
-            return self.start(permit);
-        }
-        if self.waits_for_permit.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let service = Arc::clone(self);
-        self.shared.services.spawn(async move {
-            let permit = tokio::select! {
-                biased;
-                () = service.reached(Phase::Closed) => None,
-                permit = service.instances.acquire() => permit,
-            };
-            service.waits_for_permit.store(false, Ordering::Release);
-            match permit {
-                // An existing instance may have emptied the queue during the wait.
-                Some(permit) if service.pool.needs_instance() => service.start(permit),
-                Some(_) => {}
-                None => service.pool.refuse(),
-            }
-        });
     }
 }
 
@@ -701,80 +588,6 @@ impl Drop for AbortOnDrop {
             task.abort();
         }
     }
-}
-
-type ResponseSender = oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>;
-
-/// The instance for one request. If it is dropped before its handler returns, it aborts the
-/// response, so that the client can tell that it is incomplete.
-struct RequestInstance {
-    store: Store<Guest>,
-    has_returned: bool,
-}
-
-impl Drop for RequestInstance {
-    fn drop(&mut self) {
-        charge_last_fuel(&mut self.store);
-        if !self.has_returned {
-            self.store.data_mut().abort_bodies();
-        }
-    }
-}
-
-async fn handle(
-    store: Store<Guest>,
-    code: Arc<Code>,
-    request: Request<RequestBody>,
-    response_sender: ResponseSender,
-) -> wasmtime::Result<()> {
-    slices::begin_request();
-    let Some(Handler::Wasi2(handler)) = code.handler() else {
-        return Err(wasmtime::Error::msg(
-            "the program has no handler of WASI 0.2",
-        ));
-    };
-    let mut handling = RequestInstance {
-        store,
-        has_returned: false,
-    };
-    let RequestInstance {
-        store,
-        has_returned,
-    } = &mut handling;
-    let request = store
-        .data_mut()
-        .http()
-        .new_incoming_request(Scheme::Http, request)?;
-    let out = store
-        .data_mut()
-        .http()
-        .new_response_outparam(response_sender)?;
-    let result = match handler.instantiate_async(&mut *store).await {
-        Ok(proxy) => {
-            let handler = proxy.wasi_http_incoming_handler();
-            handler.call_handle(&mut *store, request, out).await
-        }
-        Err(error) => Err(error),
-    };
-    *has_returned = result.is_ok();
-    finish_run(store, result).await
-}
-
-/// Copies the `Host` header into the request's URI, where WASI 0.3 handlers look for it. Returns
-/// `false` if the host is invalid.
-fn name_host(request: &mut Request<RequestBody>) -> bool {
-    let mut parts = request.uri().clone().into_parts();
-    parts.scheme.get_or_insert(http::uri::Scheme::HTTP);
-    if parts.authority.is_none() {
-        let host = request.headers().get(http::header::HOST);
-        parts.authority =
-            host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
-    }
-    match http::Uri::from_parts(parts) {
-        Ok(uri) => *request.uri_mut() = uri,
-        Err(_) => return false,
-    }
-    true
 }
 
 fn plain(status: StatusCode, text: &'static str) -> Response<WasiBody> {

@@ -25,7 +25,7 @@ pub trait Trigger: Debug + Send + Sync {
     ) -> BoxFuture<'_, Result<Infallible, Box<dyn Error + Send + Sync>>>;
 }
 
-/// Calls an export of a new instance.
+/// Calls an export of an instance.
 pub type InstanceCall = Box<
     dyn for<'a> FnOnce(&'a mut Store<Guest>, Instance) -> BoxFuture<'a, wasmtime::Result<()>>
         + Send,
@@ -42,8 +42,8 @@ pub trait TriggerHost: Send + Sync {
     /// request.
     fn report(&self, error: &dyn Error);
 
-    /// Runs a call in a new instance of the component, within the container's limits. A failure is
-    /// logged and reported like that of a request.
+    /// Runs a call in an instance of the component, within the container's limits and its time
+    /// limit for handlers. A failure is logged and reported like that of a request.
     ///
     /// The call continues if the future is dropped, and a terminating container waits for it.
     fn call(self: Arc<Self>, call: InstanceCall) -> BoxFuture<'static, ()>;

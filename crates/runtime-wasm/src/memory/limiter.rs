@@ -1,9 +1,10 @@
 //! An instance's memory limiter. It makes a growing guest wait while a killed guest releases its
-//! memory, and a call while the node has none to spare.
+//! memory, and a call while the node has none to spare or the container's other calls use it.
 
 use std::time::Duration;
 
 use crate::cpu::slices;
+use crate::memory::crowd::CrowdWait;
 use crate::memory::loan::Waiting;
 use crate::memory::{InstanceMemory, MemoryExceeded, NoMemoryForCall};
 
@@ -24,13 +25,27 @@ pub(crate) struct Limiter {
     pub(crate) memory_max: Option<u64>,
 }
 
+/// Returns the limit that an instance has hit, if that is not the fault of a single call.
+fn crowded_limit(instance: &InstanceMemory, error: &wasmtime::Error) -> Option<u64> {
+    let (MemoryExceeded::Container { limit } | MemoryExceeded::Pod { limit }) =
+        *error.downcast_ref::<MemoryExceeded>()?
+    else {
+        return None;
+    };
+    let is_blameless = instance.desired <= limit || instance.has_several_requests;
+    (instance.is_in_crowd && is_blameless).then_some(limit)
+}
+
 async fn grow_with_retry(
     instance: &mut InstanceMemory,
     grow: impl Fn(&mut InstanceMemory) -> wasmtime::Result<bool>,
 ) -> wasmtime::Result<bool> {
     let mut waited = Duration::ZERO;
     let mut call: Option<Waiting> = None;
+    let mut crowd: Option<CrowdWait> = None;
     loop {
+        // Look before the attempt, because the last other instance may end just after it.
+        let is_deadlocked = crowd.as_ref().is_some_and(CrowdWait::is_deadlocked);
         let error = match grow(instance) {
             Ok(grown) => {
                 if let Some(call) = call {
@@ -40,7 +55,17 @@ async fn grow_with_retry(
             }
             Err(error) => error,
         };
-        let may_succeed = if let Some(NoMemoryForCall::Exhausted(exhausted)) = error.downcast_ref()
+        let may_succeed = if let Some(limit) = crowded_limit(instance, &error) {
+            if is_deadlocked || waited >= WAIT_MAX || instance.desired > limit {
+                if let Some(meter) = &instance.meter {
+                    meter.crowd_out();
+                }
+                return Err(NoMemoryForCall::Crowded.into());
+            }
+            crowd.get_or_insert_with(|| CrowdWait::begin(&instance.account, instance.held));
+            instance.account.loans.shortage.notify_one();
+            true
+        } else if let Some(NoMemoryForCall::Exhausted(exhausted)) = error.downcast_ref()
             && let Some(loan) = &instance.loan
         {
             // The call's own timeout ends this wait.
@@ -99,5 +124,49 @@ impl ResourceLimiterAsync for Limiter {
 
     fn tables(&self) -> usize {
         self.instance.tables()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::memory::{MemoryAccount, NodeMemory};
+
+    /// Returns two instances that hold 40 bytes each, under a limit of 100.
+    fn pair() -> [InstanceMemory; 2] {
+        let node = Arc::new(NodeMemory::new(1_000));
+        let account = Arc::new(MemoryAccount::new(Some(100), node));
+        [(); 2].map(|()| {
+            let mut instance = InstanceMemory::new(Arc::clone(&account));
+            instance.join_crowd();
+            instance.grow(40).unwrap();
+            instance
+        })
+    }
+
+    /// Grows an instance, and then drops it.
+    async fn grow(mut instance: InstanceMemory, bytes: usize) -> wasmtime::Result<bool> {
+        grow_with_retry(&mut instance, |instance| instance.grow(bytes)).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn of_two_instances_that_wait_for_each_other_one_fails_and_the_other_grows() {
+        let [first, second] = pair();
+        let (first, second) = tokio::join!(grow(first, 50), grow(second, 50));
+        let errors: Vec<_> = [first, second]
+            .into_iter()
+            .filter_map(Result::err)
+            .collect();
+        assert_eq!(errors.len(), 1);
+        assert!(errors[0].is::<NoMemoryForCall>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_instance_that_is_too_large_by_itself_exceeds_the_limit() {
+        let [first, _second] = pair();
+        let error = grow(first, 61).await.unwrap_err();
+        assert!(MemoryExceeded::of(&error).is_some());
     }
 }

@@ -16,7 +16,7 @@ use crate::cpu::meter::Meter;
 /// The node does not recall a loan of fewer bytes, because that would fail many calls for little.
 const RECALLED_BYTES_MIN: u64 = 4 << 20;
 
-/// A call failed for lack of the node's memory, rather than for a limit of its own.
+/// A call failed because others use the memory, rather than for a limit of its own.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum NoMemoryForCall {
     #[error("the call needs more memory than is free: {0}")]
@@ -26,6 +26,8 @@ pub(crate) enum NoMemoryForCall {
         Unit::Bytes.format(*.0)
     )]
     Recalled(u64),
+    #[error("the container's other calls use the rest of its memory limit")]
+    Crowded,
 }
 
 /// What the loans of one container share.

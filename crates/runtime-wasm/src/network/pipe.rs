@@ -74,6 +74,7 @@ impl futures_io::AsyncWrite for ClientEnd {
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.exchanges.half_close();
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

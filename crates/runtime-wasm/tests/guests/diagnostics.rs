@@ -8,7 +8,7 @@ use coracle_runtime_wasm::{CallOptions, Invocation, ProfileError};
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
-use crate::support::{POD, World, block_on, exchange_over};
+use crate::support::{POD, World, block_on, request_over};
 
 const REQUEST: &str = "GET / HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n";
 const SPIN: &str = "(loop $forever br $forever)";
@@ -129,7 +129,7 @@ fn a_service_that_traps_in_every_request_is_dumped_once() {
     let id = launch(&world, &service("unreachable"));
     until_listening(&world);
     for _ in 0..3 {
-        exchange_over(world.open(8080).unwrap(), REQUEST);
+        request_over(world.open(8080).unwrap(), REQUEST);
     }
     world.wait_for_log_times(&id, "stderr", "a request failed", 3);
     check_core_dump(&world, &id);

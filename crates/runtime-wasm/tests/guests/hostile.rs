@@ -511,7 +511,7 @@ fn shared_libraries() {
         let started = world.launch(&library, |spec| {
             name.clone_into(&mut spec.id.container);
             let annotations = &mut spec.pod.annotations;
-            annotations.insert("coracle.dev/call-instances".into(), "shared".into());
+            annotations.insert("coracle.dev/instances".into(), "shared".into());
         });
         world.host.wait("outcome", |event| match event {
             RuntimeEvent::ReadinessReported { id, ready: true } if *id == started => Some(None),

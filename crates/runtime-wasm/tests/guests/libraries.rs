@@ -240,7 +240,7 @@ fn a_call_times_out_in_wasi_0_2_and_0_3() {
         world.launch(text, |spec| {
             spec.pod
                 .annotations
-                .insert("coracle.dev/call-timeout".into(), "100ms".into());
+                .insert("coracle.dev/handler-timeout".into(), "100ms".into());
         });
         let error = block_on(wave(&running(&world), "run()")).unwrap_err();
         assert_eq!(error.kind(), CallErrorKind::Timeout, "{error}");

@@ -1,5 +1,6 @@
 //! Runs guests through the runtime, the way an agent does.
 
+mod admission;
 mod advertised_limits;
 mod backtraces;
 mod commands;

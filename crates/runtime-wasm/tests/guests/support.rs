@@ -583,6 +583,17 @@ pub(crate) fn exchange_over(stream: ByteStream, said: &str) -> String {
     })
 }
 
+/// Sends an HTTP request that asks for the connection to be closed, and reads until it is.
+pub(crate) fn request_over(stream: ByteStream, request: &str) -> String {
+    block_on(async {
+        let mut stream = stream.compat();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        answer
+    })
+}
+
 /// Echoes everything that it receives.
 pub(crate) fn echo(stream: ByteStream) {
     block_on(async {

@@ -48,46 +48,56 @@ async fn assert_closed_after(seconds: u64, mut stream: ByteStream, message: &str
     received
 }
 
-async fn assert_time_limits_of_a_service(world: &World, port: u16) {
-    let connect = async || {
-        let pod = POD.into();
-        let spec = StreamSpec::Port {
-            pod,
-            port,
-            from: None,
-        };
-        world.runtime.open(spec).await.unwrap()
+fn fetch_from(server_port: u16) -> String {
+    format!("GET /fetch?server:{server_port} HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n")
+}
+
+async fn connect_to(world: &World, port: u16) -> ByteStream {
+    let pod = POD.into();
+    let spec = StreamSpec::Port {
+        pod,
+        port,
+        from: None,
     };
+    world.runtime.open(spec).await.unwrap()
+}
+
+async fn assert_time_limits_of_a_service(program: &[u8], mut service: ContainerSpec, port: u16) {
+    let world = start(program, service.clone()).await;
+    let connect = async || connect_to(&world, port).await;
     let partial_head = "GET /missing HTTP/1.1\r\nhost: web\r\n";
     assert_closed_after(75, connect().await, partial_head).await;
     assert_closed_after(30 + 20, connect().await, HTTP2_PREFACE).await;
     let partial_body = format!("{partial_head}content-length: 2\r\n\r\nx");
     let response = assert_closed_after(60, connect().await, &partial_body).await;
     assert!(response.starts_with("HTTP/1.1 404"), "{response}");
+    let response = assert_closed_after(300, connect().await, &fetch_from(SILENT)).await;
+    assert!(response.starts_with("HTTP/1.1 504"), "{response}");
 
+    // The limits of an outgoing request are longer than a handler gets by default.
+    let annotations = &mut service.pod.annotations;
+    annotations.insert("coracle.dev/handler-timeout".into(), "20m".into());
+    let patient = start(program, service).await;
     for (server, error) in [
         (GATE, "ConnectionTimeout"),
         (SILENT, "ConnectionReadTimeout"),
     ] {
-        let fetch = format!(
-            "GET /fetch?server:{server} HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n"
-        );
-        let response = assert_closed_after(600, connect().await, &fetch).await;
+        let client = connect_to(&patient, port).await;
+        let response = assert_closed_after(600, client, &fetch_from(server)).await;
         assert!(response.contains(error), "{response}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_service_reaches_its_time_limits_in_wasi_0_2() {
-    let world = start(services::WEB, services::web_spec("correct-horse")).await;
-    assert_time_limits_of_a_service(&world, 3000).await;
+    let service = services::web_spec("correct-horse");
+    assert_time_limits_of_a_service(services::WEB, service, 3000).await;
 }
 
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_service_reaches_its_time_limits_in_wasi_0_3() {
-    let world = start(&wasi3::guest("service"), spec("service")).await;
-    assert_time_limits_of_a_service(&world, 8080).await;
+    assert_time_limits_of_a_service(&wasi3::guest("service"), spec("service"), 8080).await;
 }
 
 async fn assert_an_idle_udp_peer_is_forgotten(program: &[u8], address: &str) {

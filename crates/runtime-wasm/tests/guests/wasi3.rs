@@ -13,7 +13,8 @@ use coracle_runtime_wasm::WasmOptions;
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{
-    OTHER_POD, POD, World, block_on, check_truncated_response, exchange_over, filler, spec,
+    OTHER_POD, POD, World, block_on, check_truncated_response, exchange_over, filler, request_over,
+    spec,
 };
 
 /// `tests/programs/wasi3`, built once in each process that runs tests.
@@ -99,8 +100,8 @@ pub(crate) fn serving(world: &World, limits: Limits) -> ContainerId {
 }
 
 /// Sends a request over a new connection, and returns the response's status and body.
-fn get(world: &World, path: &str) -> (u16, String) {
-    split(&exchange_over(world.open(8080).unwrap(), &request(path)))
+pub(crate) fn get(world: &World, path: &str) -> (u16, String) {
+    split(&request_over(world.open(8080).unwrap(), &request(path)))
 }
 
 /// Sends a request without waiting for the response.
@@ -124,11 +125,11 @@ fn spin(world: &World, id: &ContainerId, instances: usize) -> Vec<ByteStream> {
     (1..=instances).map(begun).collect()
 }
 
-fn request(path: &str) -> String {
+pub(crate) fn request(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nhost: web:8080\r\nconnection: close\r\n\r\n")
 }
 
-fn split(answer: &str) -> (u16, String) {
+pub(crate) fn split(answer: &str) -> (u16, String) {
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     // The body is one data chunk followed by the final chunk.
@@ -374,7 +375,7 @@ fn an_instance_answers_a_request_while_another_one_waits() {
     world.runtime.import("service", &guest("service")).unwrap();
     serving(&world, Limits::default());
     let stream = world.open(8080).unwrap();
-    let waiting = std::thread::spawn(move || exchange_over(stream, &request("/fetch?gate:5000")));
+    let waiting = std::thread::spawn(move || request_over(stream, &request("/fetch?gate:5000")));
     block_on(world.host.gate_reached());
     assert_eq!(
         get(&world, "/count"),
@@ -425,7 +426,7 @@ fn a_body_is_echoed_as_it_streams_in() {
         "POST /echo HTTP/1.0\r\nhost: web\r\ncontent-length: {}\r\n\r\n",
         body.len()
     );
-    let answer = exchange_over(world.open(8080).unwrap(), &(head + &body));
+    let answer = request_over(world.open(8080).unwrap(), &(head + &body));
     assert!(
         answer.starts_with("HTTP/1.0 200 OK\r\n"),
         "{}",
@@ -544,7 +545,7 @@ fn the_fuel_of_a_service_is_counted_and_ends() {
     assert_eq!(get(&world, "/count").0, 200);
     assert!(used() > one);
     // The request may or may not get a response.
-    exchange_over(world.open(8080).unwrap(), &request("/spin"));
+    request_over(world.open(8080).unwrap(), &request("/spin"));
     let exit = world.exit(&id);
     assert_eq!(
         (exit.code, exit.reason.as_deref()),

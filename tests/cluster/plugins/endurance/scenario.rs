@@ -210,7 +210,7 @@ impl Deployed {
         let instances = if number.is_multiple_of(3) {
             Instances::Pooled
         } else {
-            Instances::PerCall
+            Instances::Fresh
         };
         let builder = cluster.plugin::<Tenant>(&name(number));
         let builder = builder.wasm(component(answer(number, 0)));

@@ -13,9 +13,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    Admitted, Attempt, Killed, NODE_STOPPED, Refusal, Request, Running, ScopedGuest, admit_in_time,
-    library, supervise_task, try_admit,
+    Attempt, Killed, NODE_STOPPED, Refusal, Request, Running, ScopedGuest, admit_in_time, library,
+    supervise_task, try_admit,
 };
+use crate::admission::Admitted;
 use crate::calls::error::CallError;
 use crate::calls::job::{Output, ScopedJob};
 use crate::calls::usage::Metered;
@@ -31,19 +32,18 @@ pub(crate) async fn call<'a>(
     if let Err(error) = request.check(&container).and_then(|()| check(&container)) {
         return Attempt::Ended(Err(error));
     }
-    let admitted = match try_admit(shared, container) {
-        Ok(admitted) => admitted,
-        Err(container) => {
-            let began = Instant::now();
-            let admitted = queue(shared, container, request.options.timeout).await;
-            request.deduct(began.elapsed());
-            match admitted {
-                Ok(admitted) => admitted,
-                Err(refusal) => return Attempt::Refused(request.job, refusal),
-            }
+    let admitted = if let Some(admitted) = try_admit(shared, &container) {
+        admitted
+    } else {
+        let began = Instant::now();
+        let admitted = queue(shared, Arc::clone(&container), request.options.timeout).await;
+        request.deduct(began.elapsed());
+        match admitted {
+            Ok(admitted) => admitted,
+            Err(refusal) => return Attempt::Refused(request.job, refusal),
         }
     };
-    let (running, mut guest) = admitted.begin(shared, request);
+    let (running, mut guest) = Running::begin(shared, container, admitted, request);
     let result = match shared.services.enter(|| guest.run_on_caller()) {
         Some(outcome) => running.finish(shared, outcome),
         None => continue_on_caller(shared, running, guest).await,
@@ -82,7 +82,7 @@ async fn queue(
         // The caller gets a weak reference, so that the slot is freed if it never comes for it.
         let offer = Arc::new(Mutex::new(Some(admitted)));
         let _ = sender.send(Arc::downgrade(&offer));
-        sleep(library(&container).settings.timeout).await;
+        sleep(library(&container).timeout()).await;
     }));
     let offer = receiver.await.map_err(|_| Refusal::NotRunning)?;
     let admitted = offer.upgrade().and_then(|offer| offer.lock().take());
@@ -101,7 +101,7 @@ async fn continue_on_caller(
     let receiving = AbortOnDropHandle::new(shared.services.spawn(receiving));
     let own = Arc::clone(shared);
     let supervisor = AbortOnDropHandle::new(shared.services.spawn(async move {
-        let container = &running.slot.container;
+        let container = &running.container;
         let outcome =
             supervise_task(container, receiving, dropped, &running.meter, running.limit).await;
         running.finish(&own, outcome)

@@ -10,7 +10,7 @@ use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiView};
 use wasmtime_wasi_http::WasiHttpCtx;
 
-use super::{Guest, Kind, PodGuest, States, charge_fuel, refuel};
+use super::{Guest, Kind, PodGuest, RESOURCES_MAX, States, charge_fuel, refuel};
 use crate::compiler::program::Code;
 use crate::container::platform::Platform;
 use crate::cpu::account::Account;
@@ -28,13 +28,9 @@ use crate::wasi::sockets::GuestNetwork;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::stdio::{Outputs, StandardStreams};
 
-/// The maximum number of the host's resources per instance, such as files, sockets and streams.
-///
-/// Exceeding it is a trap, so a pod must reach its limit of 1,024 sockets first. In WASI 0.2, a
-/// connection with its streams, their pollables and a timeout takes eight.
-const RESOURCES_MAX: usize = 12_288;
-/// The same for the guest's handles, and for wasmtime's records of tasks, streams and futures. In
-/// WASI 0.3, a connection takes twelve records, and an outgoing request about twice as many.
+/// The maximum number of the guest's handles per instance, and of wasmtime's records of tasks,
+/// streams and futures. In WASI 0.3, a connection takes twelve records, and an outgoing request
+/// about twice as many.
 const HANDLES_MAX: usize = 32_768;
 /// Each full batch of this many resources and records counts as the container's memory.
 const HANDLES_PER_BATCH: usize = 4_096;

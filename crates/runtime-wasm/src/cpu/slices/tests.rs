@@ -5,7 +5,7 @@ use coracle_runtime::Limits;
 use super::*;
 use crate::cpu::wakes::TrackingWaker;
 use crate::http::exchange::RequestBody;
-use crate::http::reuse::{CountingOwner, PoolOwner as _, Tracked};
+use crate::http::reuse::{Dispatcher, Tracked};
 use crate::memory::NodeMemory;
 
 /// Resumes after all tasks that were woken earlier. tokio's own `yield_now` would wait until
@@ -64,7 +64,7 @@ fn a_service_guest_that_yields_continues_within_its_slice() {
             yield_now().await;
         }
     };
-    let guest = Tracked::new(guest, Arc::default(), Arc::<CountingOwner>::default());
+    let guest = Tracked::new(guest, Arc::default(), Arc::default());
     let mut guest = std::pin::pin!(Sliced::new(guest, account(&slicing), slicing.clone()));
     let mut slices = 1;
     while guest
@@ -83,7 +83,7 @@ fn a_service_guest_that_yields_continues_within_its_slice() {
 fn an_instance_yields_to_other_tasks_only_if_it_has_several_requests() {
     const TURNS: usize = 1_000;
     let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
-    let service = Arc::<CountingOwner>::default();
+    let dispatcher = Arc::<Dispatcher>::default();
     let has_more = Arc::new(AtomicBool::new(false));
     let work = Arc::clone(&has_more);
     let guest = poll_fn(move |cx| {
@@ -92,7 +92,7 @@ fn an_instance_yields_to_other_tasks_only_if_it_has_several_requests() {
         }
         Poll::<()>::Pending
     });
-    let guest = Tracked::new(guest, Arc::default(), Arc::clone(&service));
+    let guest = Tracked::new(guest, Arc::default(), Arc::clone(&dispatcher));
     let mut guest = std::pin::pin!(Sliced::new(guest, account(&slicing), slicing.clone()));
     let mut is_woken_by_a_turn = || {
         has_more.store(true, Ordering::Relaxed);
@@ -106,10 +106,8 @@ fn an_instance_yields_to_other_tasks_only_if_it_has_several_requests() {
         task.was_woken()
     };
     let ask = || {
-        service
-            .pool()
-            .enqueue(http::Request::new(RequestBody::default()))
-            .0
+        let request = http::Request::new(RequestBody::default());
+        dispatcher.offer(request, tokio::sync::oneshot::channel().0)
     };
     let _one = ask();
     // An expired slice also wakes the task, and on a busy machine some slices do expire.

@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -19,11 +18,11 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use parking_lot::Mutex;
 use wasmtime_wasi_http::{Error, WasiBody};
 
-use super::{Service, plain};
+use super::handling::Origin;
+use super::{Service, admission_of, plain};
 use crate::container::{ApplicationParts, Container};
 use crate::http::exchange::{Exchanges, RequestBody, Source};
 use crate::http::membership::Components;
-use crate::http::reuse::Pool;
 use crate::http::router::Route;
 
 /// How many bytes of a file are read at a time for one response. The request's charge covers it.
@@ -53,10 +52,11 @@ impl Service {
         Arc::new(Self {
             shared: Arc::clone(&self.shared),
             container: Arc::clone(component),
-            pool: Pool::default(),
+            calls: self.calls,
+            admission: admission_of(component, self.calls, &self.instances),
+            dispatcher: Arc::default(),
             components: Vec::new(),
             instances: Arc::clone(&self.instances),
-            waits_for_permit: AtomicBool::new(false),
             phase: self.phase.clone(),
             connections: Arc::clone(&self.connections),
             clients: Arc::clone(&self.clients),
@@ -72,6 +72,7 @@ impl Service {
         application: &ApplicationParts,
         request: Request<RequestBody>,
         from: Option<SocketAddr>,
+        origin: Origin,
     ) -> Response<WasiBody> {
         let Some(pod) = self.shared.network.pod(&self.container.id().pod) else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "the pod has terminated\n");
@@ -81,17 +82,16 @@ impl Service {
             .routing
             .router
             .incoming(&mut head, pod.named(from));
-        self.follow(route, Request::from_parts(head, body), true)
+        self.follow(route, Request::from_parts(head, body), origin)
             .await
     }
 
-    /// Sends a request along its route. A request from a component must not wait for an instance:
-    /// the waiting callers could hold all of them and deadlock.
+    /// Sends a request along its route.
     async fn follow(
         &self,
         route: Route,
         request: Request<RequestBody>,
-        may_wait: bool,
+        origin: Origin,
     ) -> Response<WasiBody> {
         let component = match route {
             Route::Component(index) => self.components.get(index),
@@ -114,16 +114,7 @@ impl Service {
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "the router chose no component\n",
             ),
-            Some(component) if component.reuses_instances() => {
-                component.respond_pooled(request).await
-            }
-            Some(component) => match self.instances.try_acquire() {
-                None if !may_wait => plain(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "the application has reached its instance limit\n",
-                ),
-                permit => component.respond_unpooled(request, permit).await,
-            },
+            Some(component) => component.handle(request, origin).await,
         }
     }
 }
@@ -137,7 +128,7 @@ impl Components for Service {
         let request = request.map(|body| {
             Arc::<Exchanges>::default().request(Source::Caller(Box::pin(body.map_err(Into::into))))
         });
-        Box::pin(async move { self.follow(route, request, false).await })
+        Box::pin(async move { self.follow(route, request, Origin::Component).await })
     }
 }
 

@@ -1,17 +1,18 @@
 //! Runs the triggers of an application's components, and the instances that they call.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use wasmtime::Store;
-use wasmtime::component::InstancePre;
+use tokio::time::timeout;
 
 use super::{Phase, Service};
-use crate::compiler::program::{Code, Handler, Linked};
+use crate::admission::pool::Turn;
+use crate::admission::{Admission, Wait};
+use crate::calls::job::Job;
 use crate::container::exit;
-use crate::container::guest::{Guest, finish_run};
-use crate::cpu::slices::Sliced;
 use crate::cpu::wakes::PollOnWake;
+use crate::http::progress::Stalled;
 use crate::http::trigger::{InstanceCall, Trigger, TriggerHost};
 use crate::wasi::connector::Connector;
 
@@ -19,6 +20,8 @@ use crate::wasi::connector::Connector;
 struct Host {
     application: Arc<Service>,
     component: Arc<Service>,
+    /// A trigger has its own instances, so that HTTP clients cannot hold up its messages.
+    admission: Arc<Admission>,
 }
 
 impl Service {
@@ -29,7 +32,11 @@ impl Service {
         };
         for (component, triggers) in self.components.iter().zip(&application.triggers) {
             for trigger in triggers {
+                let reuse = self.calls.reuse.unwrap_or_default();
+                let admission = Admission::of_handler(reuse, &self.instances);
+                component.drop_idle_instances(&admission);
                 let host = Arc::new(Host {
+                    admission,
                     application: Arc::clone(self),
                     component: Arc::clone(component),
                 });
@@ -60,24 +67,25 @@ impl Host {
         let Ok(_connection) = service.connections.acquire().await else {
             return;
         };
-        let Some(permit) = service.instances.acquire().await else {
-            return;
+        // Nobody would send a refused message again, so it waits for as long as it takes.
+        let wait = Wait {
+            turn: Turn::InOrder,
+            weight: 1,
+            patience: Duration::MAX,
         };
-        let container = &service.container;
-        let new_instance = async {
-            let code = service.shared.compiler.load(container.program()).await?;
-            let store = container.store(&code, &service.shared)?;
-            wasmtime::Result::<_>::Ok(enter(store, code, call))
+        let admitted = self
+            .admission
+            .admit(&service.shared, &service.container, wait);
+        let admitted = match admitted.await {
+            Ok(admitted) => admitted,
+            Err(cause) => return self.report(&cause),
         };
-        let guest = match new_instance.await {
-            Ok(guest) => Arc::clone(service).run_and_record(guest, permit),
-            Err(error) => {
-                service.broken(error);
-                return;
-            }
-        };
-        let account = Arc::clone(&container.account);
-        Sliced::new(guest, account, service.shared.slicing.clone()).await;
+        let job = Job::new(async move |mut store, instance| call(&mut store.0, instance).await);
+        let guest = service.guest(admitted, job, Arc::default(), None);
+        let limit = service.stall_limit();
+        if timeout(limit, guest).await.is_err() {
+            service.broken(Stalled(limit).into());
+        }
     }
 }
 
@@ -107,32 +115,5 @@ impl TriggerHost for Host {
             }
         });
         Box::pin(async move { drop(task.await) })
-    }
-}
-
-/// Creates an instance, and makes the call.
-async fn enter(
-    mut store: Store<Guest>,
-    code: Arc<Code>,
-    call: InstanceCall,
-) -> wasmtime::Result<()> {
-    let Some(pre) = instance_pre(&code) else {
-        wasmtime::bail!("the program is neither a service nor a library")
-    };
-    let result = match pre.instantiate_async(&mut store).await {
-        Ok(instance) => call(&mut store, instance).await,
-        Err(error) => Err(error),
-    };
-    finish_run(&mut store, result).await
-}
-
-fn instance_pre(code: &Code) -> Option<&InstancePre<Guest>> {
-    match code.linked.as_ref().ok()? {
-        Linked::Library(pre) => Some(pre),
-        Linked::Service { handler, .. } => Some(match handler {
-            Handler::Wasi2(pre) => pre.instance_pre(),
-            Handler::Wasi3(pre) => pre.instance_pre(),
-        }),
-        Linked::Module(_) | Linked::Command(_) => None,
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use wasip3::clocks::monotonic_clock::wait_for;
 use wasip3::http::client;
 use wasip3::http::types::{ErrorCode, Fields, Request, Response, Scheme};
 use wasip3::{wit_bindgen, wit_future, wit_stream};
@@ -9,6 +10,8 @@ use wasip3::{wit_bindgen, wit_future, wit_stream};
 wasip3::http::service::export!(Service);
 
 struct Service;
+
+const SECOND: u64 = 1_000_000_000;
 
 /// Requests that this instance has seen.
 static SEEN: AtomicU32 = AtomicU32::new(0);
@@ -18,8 +21,35 @@ impl wasip3::exports::http::handler::Guest for Service {
         let seen = SEEN.fetch_add(1, Ordering::Relaxed) + 1;
         let path = request.get_path_with_query().unwrap_or_default();
         let (what, rest) = path.split_once('?').unwrap_or((&path, ""));
+        let number: u64 = rest.parse().unwrap_or(0);
+        let count = || Ok(text(200, format!("request {seen} of this instance\n")));
         match what {
-            "/count" => Ok(text(200, format!("request {seen} of this instance\n"))),
+            "/count" => count(),
+            "/hold" => {
+                let held = Vec::<u8>::with_capacity((number as usize) << 20);
+                let _held = std::hint::black_box(held);
+                wait_for(SECOND / 50).await;
+                count()
+            }
+            "/leak" => {
+                std::mem::forget(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
+                count()
+            }
+            "/sleep" => {
+                wait_for(number * SECOND).await;
+                count()
+            }
+            "/drip" => {
+                let (mut to, body) = wit_stream::new();
+                wit_bindgen::spawn_local(async move {
+                    // The pauses are 1, 2, 3 and more seconds long.
+                    for seconds in 1..=number {
+                        wait_for(seconds * SECOND).await;
+                        to.write_all(vec![b'.']).await;
+                    }
+                });
+                Ok(Response::new(Fields::new(), Some(body), wit_future::new(|| Ok(None)).1).0)
+            }
             "/fetch" => match fetch(rest).await {
                 Ok(status) => Ok(text(200, format!("{rest} says {status}\n"))),
                 Err(error) => Ok(text(502, format!("{error:?}\n"))),

@@ -1,4 +1,5 @@
-//! An instance of a library: creating it, and running a job in it.
+//! An instance that runs one job at a time: creating it, and running a job in it. A job is a call to
+//! a library, a WASI 0.2 request, or a trigger's message.
 
 use std::sync::Arc;
 
@@ -7,9 +8,10 @@ use tokio::sync::Mutex;
 use wasmtime::component::Instance;
 use wasmtime::{AsContextMut as _, Store};
 
+use crate::admission::Admission;
 use crate::calls::job::{CallStore, Output, ScopedJob};
 use crate::calls::options::ContextValue;
-use crate::compiler::program::{Code, Linked};
+use crate::compiler::program::Code;
 use crate::container::Container;
 use crate::container::guest::{
     CallScope, Guest, charge_fuel, charge_last_fuel, finish_run, refuel,
@@ -23,7 +25,7 @@ use crate::shared::Shared;
 /// The namespace has no file descriptors left for a library's code.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}; start the node with a higher limit (ulimit -n)")]
-pub(super) struct NoDescriptors(Exhausted);
+pub(crate) struct NoDescriptors(Exhausted);
 
 /// A store that a call's closure can borrow for `'static`.
 struct SharedStore(Arc<Mutex<Store<Guest>>>);
@@ -37,59 +39,89 @@ impl Drop for SharedStore {
     }
 }
 
-/// An instance of a library, with its store.
-pub(super) struct LiveInstance {
+/// An instance with its store.
+pub(crate) struct LiveInstance {
     store: SharedStore,
     instance: Instance,
-    pub(super) code: Arc<Code>,
+    pub(crate) code: Arc<Code>,
     /// The bytes of memory that the instance held right after instantiation.
-    pub(super) first_bytes: u64,
+    pub(crate) first_bytes: u64,
     /// The bytes of memory that the instance held after its last call.
-    pub(super) held_bytes: u64,
+    pub(crate) held_bytes: u64,
     /// Whether the namespace could afford to keep the code loaded when the instance was created.
-    pub(super) may_stay: bool,
+    pub(crate) may_stay: bool,
     /// Whether the node or another call needed the instance's memory after its last call.
-    pub(super) is_needed: bool,
+    pub(crate) is_needed: bool,
     /// An instance asks for its directories only once, but each later call may block on a file.
     has_files: bool,
+    /// A library's caller gets the message of a panic. That of a service is only for the log.
+    explains_panics: bool,
     _descriptors: Vec<Arc<Guard>>,
     _permit: Permit,
 }
 
+impl LiveInstance {
+    /// Returns whether a service's instance has kept what the next request must not inherit.
+    pub(super) fn has_leftovers(&self) -> bool {
+        let store = self.store.0.try_lock().ok();
+        store.is_none_or(|mut store| store.data_mut().has_leftovers())
+    }
+}
+
 /// Everything that it takes to create an instance.
-pub(super) struct NewInstance {
-    pub(super) shared: Arc<Shared>,
-    pub(super) container: Arc<Container>,
-    pub(super) code: Arc<Code>,
-    pub(super) permit: Permit,
+pub(crate) struct NewInstance {
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) container: Arc<Container>,
+    pub(crate) code: Arc<Code>,
+    pub(crate) permit: Permit,
+}
+
+impl NewInstance {
+    /// Creates the instance's store.
+    pub(crate) fn store(&self) -> wasmtime::Result<Store<Guest>> {
+        let mut store = self.container.store(&self.code, &self.shared)?;
+        let memory = &mut store.data_mut().memory.instance;
+        memory.join_crowd();
+        if self.container.library.is_some() {
+            memory.borrow_for_calls();
+        }
+        if let Some(limit) = self.admission.instance_memory {
+            memory.limit_to(limit);
+            let copy_limit = usize::try_from(limit).unwrap_or(usize::MAX);
+            let copy_limit = copy_limit.min(store.hostcall_fuel());
+            store.set_hostcall_fuel(copy_limit);
+        }
+        Ok(store)
+    }
 }
 
 /// What a call runs in.
-pub(super) enum Start {
+pub(crate) enum Start {
     Idle(LiveInstance),
     New(NewInstance),
 }
 
 /// One use of an instance.
-pub(super) struct Work<'a> {
+pub(crate) struct Work<'a> {
     /// `None` only creates the instance.
-    pub(super) job: Option<ScopedJob<'a>>,
+    pub(crate) job: Option<ScopedJob<'a>>,
     /// The fuel for creating the instance and running the job together.
-    pub(super) fuel: Option<u64>,
-    pub(super) meter: Arc<Meter>,
-    pub(super) context: Option<ContextValue>,
+    pub(crate) fuel: Option<u64>,
+    pub(crate) meter: Arc<Meter>,
+    pub(crate) context: Option<ContextValue>,
 }
 
 /// The outcome of a successful job.
-pub(super) struct Done {
+pub(crate) struct Done {
     /// The instance, unless the closure has kept its store.
-    pub(super) instance: Option<LiveInstance>,
-    pub(super) output: Output,
+    pub(crate) instance: Option<LiveInstance>,
+    pub(crate) output: Output,
 }
 
 /// Runs a job in an instance, creating the instance if necessary. An error discards the instance,
 /// because wasmtime locks a store in which anything has trapped.
-pub(super) async fn enter(start: Start, work: Work<'_>) -> wasmtime::Result<Done> {
+pub(crate) async fn enter(start: Start, work: Work<'_>) -> wasmtime::Result<Done> {
     let scope = CallScope {
         meter: Arc::clone(&work.meter),
         context: work.context,
@@ -124,7 +156,10 @@ pub(super) async fn enter(start: Start, work: Work<'_>) -> wasmtime::Result<Done
             output: called?,
         });
     };
-    let called = called.map_err(|error| store.data().explain_panic(error));
+    let called = match called {
+        Err(error) if live.explains_panics => Err(store.data().explain_panic(error)),
+        called => called,
+    };
     let output = finish_run(&mut store, called).await?;
     store.data_mut().set_call(None);
     live.held_bytes = store.data().memory.instance.held();
@@ -142,25 +177,19 @@ async fn instantiate(
     scope: CallScope,
     fuel: Option<u64>,
 ) -> wasmtime::Result<LiveInstance> {
-    let NewInstance {
-        shared,
-        container,
-        code,
-        permit,
-    } = new;
-    let (Ok(Linked::Library(pre)), Some(library)) = (&code.linked, &container.library) else {
-        wasmtime::bail!("the program is not a library")
+    let Some(pre) = new.code.callable() else {
+        wasmtime::bail!("the program is neither a service nor a library")
     };
-    let descriptors = container.charge_code(&shared).map_err(NoDescriptors)?;
-    let shared_store = SharedStore(Arc::new(Mutex::new(container.store(&code, &shared)?)));
+    // A service's container pays for its code all the time, and a library's only with instances.
+    let is_library = new.container.library.is_some();
+    let descriptors = if is_library {
+        let charged = new.container.charge_code(&new.shared);
+        charged.map_err(NoDescriptors)?
+    } else {
+        Vec::new()
+    };
+    let shared_store = SharedStore(Arc::new(Mutex::new(new.store()?)));
     let mut store = shared_store.0.try_lock()?;
-    store.data_mut().memory.instance.borrow_for_calls();
-    if let Some(limit) = library.settings.memory {
-        store.data_mut().memory.instance.limit_to(limit);
-        let copy_limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let copy_limit = copy_limit.min(store.hostcall_fuel());
-        store.set_hostcall_fuel(copy_limit);
-    }
     store.data_mut().set_call(Some(scope));
     refuel(&mut store, fuel)?;
     let instance = pre.instantiate_async(&mut *store).await;
@@ -169,18 +198,21 @@ async fn instantiate(
     charge_fuel(store.as_context_mut())?;
     let first_bytes = store.data().memory.instance.held();
     drop(store);
+    new.admission.record_first_size(first_bytes);
     slices::leave_caller_if_large(first_bytes).await;
     Ok(LiveInstance {
         store: shared_store,
         instance,
-        code,
+        code: new.code,
         first_bytes,
         held_bytes: first_bytes,
-        may_stay: shared.inline.is_some()
-            || open_files::can_spare(container.account.memory.owner()),
+        may_stay: !is_library
+            || new.shared.inline.is_some()
+            || open_files::can_spare(new.container.account.memory.owner()),
         is_needed: false,
         has_files: slices::may_block(),
+        explains_panics: is_library,
         _descriptors: descriptors,
-        _permit: permit,
+        _permit: new.permit,
     })
 }

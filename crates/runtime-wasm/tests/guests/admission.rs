@@ -1,0 +1,178 @@
+//! How services of both versions of WASI share their memory among requests, and reuse instances.
+
+use coracle_runtime::{ContainerId, ProbeAction, ProbeResult, Runtime as _, StreamSpec};
+use coracle_test_targets::needs_wasm_targets;
+use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt};
+
+use crate::support::{POD, World, block_on, component, spec};
+use crate::wasi3::{self, get, request, split};
+
+#[derive(Clone, Copy, Debug)]
+enum Wasi {
+    Two,
+    Three,
+}
+
+const VERSIONS: [Wasi; 2] = [Wasi::Two, Wasi::Three];
+
+/// Starts a service with this kind of reuse and this many MiB, and waits until it listens.
+fn serving(version: Wasi, reuse: &str, mebibytes: u64) -> (World, ContainerId) {
+    let program = match version {
+        Wasi::Two => component("visited"),
+        Wasi::Three => wasi3::guest("service"),
+    };
+    let world = World::new();
+    world.runtime.import("service", &program).unwrap();
+    let mut service = spec("service");
+    service.limits.memory = Some(mebibytes << 20);
+    let annotations = &mut service.pod.annotations;
+    annotations.insert("coracle.dev/instances".into(), reuse.into());
+    let id = service.id.clone();
+    world.create(service).unwrap();
+    world.start(&id).unwrap();
+    let listens = || ProbeAction::Tcp {
+        host: None,
+        port: 8080,
+    };
+    while world.probe(listens()) != ProbeResult::Success {}
+    (world, id)
+}
+
+/// Sends a request on each of many connections at once, and returns the statuses.
+fn crowd(world: &World, connections: usize, path: &str) -> Vec<u16> {
+    let streams: Vec<_> = (0..connections)
+        .map(|_| world.open(8080).unwrap())
+        .collect();
+    block_on(join_all(streams.into_iter().map(async |stream| {
+        let mut stream = stream.compat();
+        stream.write_all(request(path).as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        split(&answer).0
+    })))
+}
+
+/// Returns how many requests the instance that answers has seen.
+fn seen(world: &World, path: &str) -> u32 {
+    let (status, body) = get(world, path);
+    assert_eq!(status, 200, "{body}");
+    body.split(' ').nth(1).unwrap().parse().unwrap()
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_service_with_128_mib_survives_1000_connections_with_each_kind_of_reuse() {
+    for version in VERSIONS {
+        for reuse in ["fresh", "pooled", "shared"] {
+            let (world, id) = serving(version, reuse, 128);
+            // One instance would take 20 seconds for as many pauses.
+            let path = match (version, reuse) {
+                (Wasi::Two, "shared") => "/count",
+                _ => "/hold?1",
+            };
+            let statuses = crowd(&world, 1_000, path);
+            let log = world.log(&id, "stderr");
+            assert!(
+                statuses.contains(&200) && statuses.iter().all(|it| matches!(it, 200 | 503)),
+                "{version:?} {reuse}: {log}"
+            );
+            assert_eq!(get(&world, "/count").0, 200, "{version:?} {reuse}");
+        }
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn requests_that_outgrow_the_limit_only_together_do_not_get_the_container_killed() {
+    for version in VERSIONS {
+        for reuse in ["fresh", "pooled"] {
+            let (world, id) = serving(version, reuse, 32);
+            assert_eq!(get(&world, "/count").0, 200);
+            let statuses = crowd(&world, 40, "/hold?12");
+            let log = world.log(&id, "stderr");
+            assert!(
+                statuses.contains(&200) && statuses.iter().all(|it| matches!(it, 200 | 503)),
+                "{version:?} {reuse}: {statuses:?} {log}"
+            );
+            assert_eq!(get(&world, "/count").0, 200, "{version:?} {reuse}");
+        }
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_request_that_is_too_large_by_itself_exceeds_the_limit() {
+    for version in VERSIONS {
+        let (world, id) = serving(version, "fresh", 32);
+        crowd(&world, 1, "/hold?40");
+        assert_eq!(world.exit(&id).reason.as_deref(), Some("OOMKilled"));
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_guest_ends_when_its_client_closes_the_connection_without_a_reset() {
+    for version in VERSIONS {
+        let (world, id) = serving(version, "fresh", 128);
+        let port = StreamSpec::Port {
+            pod: POD.into(),
+            port: 8080,
+            from: None,
+        };
+        let (mut own_socket, far) = tokio::io::duplex(1024);
+        let far = Box::pin(TokioAsyncReadCompatExt::compat(far));
+        let _served = world.runtime.serve(&port, far).ok().unwrap();
+        // A relay passes on the end of the stream, and keeps the connection.
+        let mut relayed = world.open(8080).unwrap().compat();
+        let spin = request("/spin");
+        block_on(own_socket.write_all(spin.as_bytes())).unwrap();
+        block_on(relayed.write_all(spin.as_bytes())).unwrap();
+        world.wait_for_log_times(&id, "stderr", "spins", 2);
+
+        drop(own_socket);
+        block_on(relayed.shutdown()).unwrap();
+
+        // Only instances hold memory.
+        block_on(async {
+            while world.usage().memory_bytes > 0 {
+                tokio::task::yield_now().await;
+            }
+        });
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_fresh_instance_sees_one_request_and_a_shared_one_sees_all_until_it_traps() {
+    for version in VERSIONS {
+        let (fresh, _) = serving(version, "fresh", 128);
+        assert_eq!([(); 3].map(|()| seen(&fresh, "/count")), [1, 1, 1]);
+
+        let (shared, _) = serving(version, "shared", 128);
+        assert_eq!([(); 3].map(|()| seen(&shared, "/count")), [1, 2, 3]);
+        assert_eq!(get(&shared, "/trap").0, 500);
+        assert_eq!(seen(&shared, "/count"), 1);
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_reused_instance_is_replaced_before_its_leak_fills_the_limit() {
+    for version in VERSIONS {
+        for reuse in ["pooled", "shared"] {
+            let (world, _) = serving(version, reuse, 16);
+            let most = (0..50).map(|_| seen(&world, "/leak")).max().unwrap();
+            assert!((2..16).contains(&most), "{version:?} {reuse}: {most}");
+        }
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn an_instance_that_returns_without_finishing_its_response_is_not_reused() {
+    let (world, _) = serving(Wasi::Two, "shared", 128);
+    assert_eq!(seen(&world, "/unfinished"), 1);
+    assert_eq!(seen(&world, "/count"), 1);
+}
