@@ -14,7 +14,7 @@ pub(crate) struct Run {
     #[arg(value_name = "FILE|IMAGE")]
     pub(crate) source: String,
     /// Run the program once as a Job, print its output, and exit with its exit code
-    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal", "initialize"])]
+    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal", "initialize", "instances"])]
     pub(crate) job: bool,
     /// Take the name as that of an applied Compose service, and run the command after `--` once,
     /// with that service's image, variables, volumes and networks
@@ -95,6 +95,10 @@ pub(crate) struct WorkloadOptions {
     /// memory that it leaves
     #[arg(long, value_name = "FUNCTION")]
     pub(crate) initialize: Option<String>,
+    /// Which instance of an HTTP component handles a request: a new one, an idle one, or always the
+    /// same. Defaults to fresh for WASI 0.2, and to pooled for WASI 0.3
+    #[arg(long, value_name = "REUSE", value_parser = ["fresh", "pooled", "shared"])]
+    pub(crate) instances: Option<String>,
     /// Keep the files in this directory of the program on a PersistentVolumeClaim
     #[arg(long, value_name = "DIR")]
     pub(crate) volume: Option<String>,

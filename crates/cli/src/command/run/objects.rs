@@ -1,5 +1,6 @@
 //! Builds a program's objects from the command line's options.
 
+use coracle_api::annotations::calls::INSTANCES;
 use coracle_api::annotations::initialize::INITIALIZE;
 use coracle_api::workload::pod::{FUEL, escape_references};
 use serde_json::{Value, json};
@@ -71,6 +72,9 @@ impl Workload<'_> {
         }
         if let Some(function) = &options.initialize {
             template["metadata"]["annotations"][INITIALIZE] = function.as_str().into();
+        }
+        if let Some(reuse) = &options.instances {
+            template["metadata"]["annotations"][INSTANCES] = reuse.as_str().into();
         }
         let mut spec = json!({"replicas": replicas, "selector": {"matchLabels": labels}, "strategy": strategy, "template": template});
         if is_in(&self.repository(), image) {
