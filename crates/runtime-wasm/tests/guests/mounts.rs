@@ -221,6 +221,7 @@ fn a_guest_neither_creates_nor_moves_a_link_in_a_directory_of_the_node() {
             ("rename:/shared/a/b/c/link:/shared/new", "fails"),
             ("link:/shared/a/b/c/link:/shared/new", "fails"),
             ("rename:/shared/a/b:/shared/new", "fails"),
+            ("symlink:..:/tmp/own/", "fails"),
             ("symlink:..:/tmp/own", "ok"),
             ("rename:/tmp/own:/shared/new", "cross-device"),
             ("read:/shared/a/b/c/link", "marker"),

@@ -263,6 +263,10 @@ impl NameChange {
         let moved = |path: &GuestPath| path.locate(mounts, Access::Move);
         match self {
             Self::CreateDirectory(at) => new(at)?.create_dir(),
+            // A trailing slash names a directory, and a new link cannot be one.
+            Self::Symlink { at, .. } if at.path.ends_with('/') => {
+                Err(io::ErrorKind::NotFound.into())
+            }
             Self::Symlink { target, at } => new(at)?.symlink(Path::new(target)),
             // wasmtime rejects this flag too.
             Self::Link { follows: true, .. } => Err(io::ErrorKind::InvalidInput.into()),
