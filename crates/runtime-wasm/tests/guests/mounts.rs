@@ -336,3 +336,23 @@ fn a_program_that_swaps_links_gets_no_guest_into_a_protected_directory() {
     drop(running);
     swapping.join().unwrap();
 }
+
+#[needs_wasm_targets]
+#[test]
+fn a_module_lists_a_directory_that_fills_many_buffers_and_sees_a_change_the_next_time() {
+    let world = world();
+    let node = tempfile::tempdir().unwrap();
+    let names: Vec<String> = (0..1_000).map(|number| format!("f{number:04}")).collect();
+    for name in &names {
+        fs::write(node.path().join(name), "").unwrap();
+    }
+    write(&world, "many", host_path(node.path(), &[]));
+    let before = names.join(" ");
+    let after = names[1..].join(" ");
+    let steps = [
+        ("list:/many", &*before),
+        ("remove:/many/f0000", "ok"),
+        ("list:/many", &*after),
+    ];
+    check(&world, "wasi1", "lists", &[mount("many", "/many")], &steps);
+}

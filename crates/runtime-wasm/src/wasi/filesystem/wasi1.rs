@@ -6,6 +6,7 @@
 //! its file name and results. A module that exceeds its pod's file descriptor budget gets `EMFILE`.
 
 pub(crate) mod descriptors;
+mod listing;
 pub(crate) mod virtual_time;
 
 use std::future::poll_fn;
@@ -303,6 +304,7 @@ async fn open(
             descriptor,
             metered,
             appends,
+            listing: None,
         },
     );
     Ok(fd)

@@ -17,6 +17,7 @@ use wasmtime_wasi::p1::wasi_snapshot_preview1::{
 };
 use wiggle::{GuestMemory, GuestPtr};
 
+use super::listing::{LISTING_BYTES_MAX, Listing};
 use super::{SUCCESS, error_of, run_blocking, save_times, virtual_time};
 use crate::container::guest::PodGuest;
 use crate::cpu::slices;
@@ -39,6 +40,8 @@ pub(super) struct Open {
     pub(super) descriptor: Descriptor,
     pub(super) metered: Metered,
     pub(super) appends: bool,
+    /// The entries of a directory that the guest is in the middle of reading.
+    pub(super) listing: Option<Listing>,
 }
 
 impl ModuleFiles {
@@ -48,6 +51,7 @@ impl ModuleFiles {
             descriptor,
             metered,
             appends: false,
+            listing: None,
         };
         Self(
             (FIRST_PREOPEN..)
@@ -204,17 +208,74 @@ pub(super) async fn fd_readdir(
     cookie: i64,
     out: i32,
 ) -> wasmtime::Result<i32> {
+    let buffer = GuestPtr::new(buffer as u32);
+    let count = read_directory(guest, memory, fd, buffer, len as u32, cookie as u64).await;
+    errno(count.and_then(|count| Ok(memory.write(GuestPtr::new(out as u32), count)?)))
+}
+
+/// Fills a buffer with a directory's entries from `cookie` on, and returns the number of bytes.
+async fn read_directory(
+    guest: &mut PodGuest,
+    memory: &mut GuestMemory<'_>,
+    fd: i32,
+    buffer: GuestPtr<u8>,
+    capacity: u32,
+    cookie: u64,
+) -> Result<u32, Error> {
+    let open = guest.module_files.0.get_mut(&fd);
+    // A guest that starts again wants to see the changes.
+    let mut listing = open
+        .and_then(|open| open.listing.take())
+        .filter(|listing| cookie > 0 && listing.read(cookie, capacity).is_some());
+    let mut count = 0;
+    if listing.is_none() {
+        complete_skeleton(guest, fd).await?;
+        let listed = guest
+            .wasi
+            .fd_readdir(memory, fd.into(), buffer, capacity, cookie);
+        count = listed.await?;
+        if count == capacity {
+            listing = take_listing(guest, fd, cookie).await;
+        }
+    }
+    if let Some(bytes) = listing.as_ref().and_then(|it| it.read(cookie, capacity)) {
+        count = bytes.len() as u32;
+        memory.copy_from_slice(bytes, buffer.as_array(count))?;
+    }
+    if let Some(open) = guest.module_files.0.get_mut(&fd) {
+        open.listing = listing.filter(|_| count > 0);
+    }
+    Ok(count)
+}
+
+/// Returns `None` if the container has no memory for the listing. Reading is then only slower.
+async fn take_listing(guest: &mut PodGuest, fd: i32, cookie: u64) -> Option<Listing> {
+    let mut bytes = vec![0; LISTING_BYTES_MAX as usize];
+    let mut own = GuestMemory::Unshared(&mut bytes);
+    let start = GuestPtr::new(0);
+    let listed = guest
+        .wasi
+        .fd_readdir(&mut own, fd.into(), start, LISTING_BYTES_MAX, cookie);
+    let count = listed.await.ok()?;
+    bytes.truncate(count as usize);
+    bytes.shrink_to_fit();
+    let mut listing = Listing::new(cookie, bytes);
+    listing.held = Some(guest.network.memory.hold(listing.size()).ok()?);
+    Some(listing)
+}
+
+async fn complete_skeleton(guest: &mut PodGuest, fd: i32) -> Result<(), Error> {
     let files = &guest.module_files;
-    // These entries include inode numbers, which wasmtime derives from real files.
+    // The entries include inode numbers, which wasmtime derives from real files.
     if let Some(skeleton) = files.meter(fd).and_then(Meter::skeleton).cloned()
         && let Some(Descriptor::Dir(dir)) = files.descriptor(fd)
     {
         let directory = Arc::clone(&dir.dir);
         if let Err(error) = run_blocking(move || skeleton.complete(&directory)).await {
-            return errno(Err(error_of(guest, &error)));
+            return Err(error_of(guest, &error));
         }
     }
-    abi::fd_readdir(&mut guest.wasi, memory, fd, buffer, len, cookie, out).await
+    Ok(())
 }
 
 pub(crate) async fn fd_read(
