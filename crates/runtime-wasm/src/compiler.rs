@@ -71,7 +71,7 @@ use self::machine_code::MachineCode;
 use self::program_cache::{Delay, Entry, Namespace, ProgramCache};
 use self::store::{CodeDirectory, CodeStore, is_derived};
 use self::unload::Unloader;
-use crate::compiler::binary::{code_size, has_gc_heap, has_line_numbers};
+use crate::compiler::binary::{code_size, has_gc_heap, has_line_numbers, lacks_start};
 use crate::compiler::engine::{Engines, Flavor, ProgramKey};
 use crate::compiler::program::{Code, Program};
 use crate::cpu::slices::Metering;
@@ -717,6 +717,10 @@ impl Compiler {
         owner: Owner,
     ) -> Result<(Job, Option<Compiled>), CompileError> {
         let (bytes, key) = self.contents(&digest)?;
+        // Linking would find this too, but only after each compiler has done all its work.
+        if lacks_start(&bytes) {
+            return Err(CompileError::MissingStart);
+        }
         let imports = process::imports_of(&key, &bytes);
         let is_concurrent = imports
             .iter()

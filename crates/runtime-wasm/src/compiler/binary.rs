@@ -1,6 +1,6 @@
 //! Inspects a Wasm binary before it is compiled.
 
-use coracle_images::Inspection;
+use coracle_images::{Inspection, inspect};
 use wasmparser::{AbstractHeapType, HeapType, Parser, Payload, RefType};
 
 /// How the export of a command begins in WASI 0.2 and 0.3.
@@ -24,6 +24,12 @@ pub(crate) fn is_library(binary: &Inspection) -> bool {
 /// a core module.
 pub(crate) fn is_component(binary: &[u8]) -> bool {
     binary.get(6..8) == Some(&[1, 0])
+}
+
+/// Returns whether a binary is a well-formed core module that exports nothing named `_start`.
+pub(super) fn lacks_start(binary: &[u8]) -> bool {
+    let has_start = |module: Inspection| module.exports.iter().any(|export| export == "_start");
+    !is_component(binary) && inspect(binary).is_ok_and(|module| !has_start(module))
 }
 
 /// Returns whether a binary, or a module inside it, maps its code to lines of source files.

@@ -69,6 +69,17 @@ async fn a_namespace_in_a_queue_names_it_keeps_no_other_from_the_image_and_can_l
     assert_eq!(compiler.small.report().waiting, 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_module_without_an_entry_point_is_refused_before_it_is_compiled() {
+    let dir = tempfile::tempdir().unwrap();
+    let compiler = compiler(&dir);
+    let _busy = occupy(&compiler.small);
+    let image = compiler.images.import("empty:1", b"(module)").unwrap();
+    let owner = owner();
+    let program = compiler.program(&image, Metering::Off, &owner, |_| panic!("it waits"));
+    assert!(matches!(program.await, Err(CompileError::MissingStart)));
+}
+
 /// Builds an image with `cost` bytes of code that compiles instantly, plus any extra `fields`.
 fn image(compiler: &Compiler, cost: u64, fields: &str) -> Image {
     let filler = "f64.const 0 drop ".repeat(cost.div_ceil(10) as usize);
