@@ -153,6 +153,7 @@ async fn follow(
         // A running program may take as long as it likes.
         if !state["running"].is_object() {
             let explanation = connection.why("job", namespace, &job.name).await?;
+            patience.excuse_compiling(connection, pods).await?;
             if patience.is_over(&explanation) {
                 bail!("{job} did not finish: {}", explanation.cause);
             }

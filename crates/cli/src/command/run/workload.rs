@@ -8,6 +8,7 @@ use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
 use coracle_api::json::{items, text};
 use coracle_api::name::dns_1035_label;
+use coracle_api::typed::Pod;
 use coracle_api::well_known::{BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
 use coracle_why::{Explanation, Verdict};
 use serde_json::Value;
@@ -38,8 +39,10 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const QUIET: Duration = Duration::from_secs(3);
 /// How long the pods may be failing in total.
 const FAILING_MAX: Duration = Duration::from_secs(15);
-/// How long a pull or compilation may take.
+/// How long the pods may take to start, apart from compiling. The node limits that itself.
 const WAITING_MAX: Duration = Duration::from_mins(10);
+/// How long to wait before asking whether the pods are compiling.
+const COMPILING_CHECK: Duration = Duration::from_mins(1);
 
 /// The command that has created an object. Each one replaces only its own objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -355,11 +358,13 @@ impl<'a> Workload<'a> {
         let mut patience = Patience::new(print_line);
         let deployment = Object::new("Deployment", namespace, &self.name)?;
         let mut watch = connection.watch(&list_of_one(deployment.path()));
+        let pods = self.identity().list_of("Pod")?;
         loop {
             let mut explanation = connection.why("deployment", namespace, &self.name).await?;
             if explanation.verdict == Verdict::Healthy {
                 return Ok(true);
             }
+            patience.excuse_compiling(connection, &pods).await?;
             if patience.is_over(&explanation) {
                 if self.manager == Manager::Dev {
                     // The terminal already shows the log, and the earlier versions' failures.
@@ -429,6 +434,11 @@ fn main_port(exposed: &[u16]) -> Result<u16> {
     }
 }
 
+fn is_compiling(pod: Pod<'_>) -> bool {
+    let mut statuses = pod.status().init_and_main_statuses();
+    statuses.any(|status| status.state().waiting().reason() == "Compiling")
+}
+
 /// Decides how long to wait for pods that have not started, and reports what they are waiting for.
 #[derive(Debug)]
 pub(super) struct Patience {
@@ -463,6 +473,21 @@ impl Patience {
         };
         self.pause = FIRST_PAUSE;
         changed
+    }
+
+    /// Starts the wait anew if one of the pods that this path lists is being compiled.
+    pub(super) async fn excuse_compiling(
+        &mut self,
+        connection: &Connection,
+        pods: &str,
+    ) -> Result<()> {
+        if self.began.elapsed() > COMPILING_CHECK {
+            let pods = connection.get(pods).await?;
+            if items(&pods, "items").iter().map(Pod).any(is_compiling) {
+                self.began = Instant::now();
+            }
+        }
+        Ok(())
     }
 
     /// Takes the latest explanation, and returns whether to give up.
