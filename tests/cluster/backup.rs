@@ -443,3 +443,48 @@ async fn the_pod_range_of_the_first_start_outlives_a_restart_and_a_restore() {
         );
     }
 }
+
+/// Writes the next number to two files, one after the other, with a large file between their names.
+async fn count_in_two_files(context: Context) -> io::Result<()> {
+    context.write("/data/filler", vec![1; 512 << 10]).await?;
+    let count = async |number: u64| {
+        context.write("/data/a", number.to_string()).await?;
+        context.write("/data/z", number.to_string()).await
+    };
+    count(0).await?;
+    let counting = async {
+        for number in 1.. {
+            count(number).await?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(counting, serve_notes(context.clone())).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_that_writes_all_the_time_is_saved_at_one_instant() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = Cluster::builder().name("desk");
+    let builder = builder.function("notes", count_in_two_files);
+    let cluster = builder.start().await.unwrap();
+    start_notes(&cluster, "desk").await;
+
+    let passphrase = "correct horse battery";
+    for round in 0..3 {
+        let file = directory.path().join(format!("{round}.backup"));
+        cluster.save_backup(&file, Some(passphrase)).await.unwrap();
+        let restored = directory.path().join(round.to_string());
+        let key = BackupKey::Passphrase(passphrase.into());
+        let summary = restore_backup(&file, &key, &restored, None).unwrap();
+        assert_eq!(summary.files, ["claim default/notes"]);
+        let mut entries = std::fs::read_dir(restored.join("volumes")).unwrap();
+        let volume = entries.find_map(|it| Some(it.ok()?.path()).filter(|path| path.is_dir()));
+        let volume = volume.unwrap();
+        let [first, last] = ["a", "z"].map(|name| {
+            let text = std::fs::read_to_string(volume.join(name)).unwrap();
+            text.parse::<u64>().unwrap()
+        });
+        assert!(first == last || first == last + 1, "{first} and {last}");
+    }
+    until_notes_are_served(&cluster, "desk").await;
+}

@@ -1,6 +1,7 @@
 //! Claims, databases and the key-value store.
 
 pub(crate) mod backups;
+pub(crate) mod busy_backups;
 pub(crate) mod directories;
 #[cfg(target_os = "linux")]
 pub(crate) mod fuse;
@@ -14,6 +15,7 @@ pub(crate) mod volume_moves;
 
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     backups::TESTS,
+    busy_backups::TESTS,
     directories::TESTS,
     #[cfg(target_os = "linux")]
     fuse::TESTS,

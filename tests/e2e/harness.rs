@@ -26,6 +26,7 @@ mod redis;
 mod registry;
 mod runs;
 mod suite;
+mod tally;
 mod user;
 mod wait;
 
@@ -33,10 +34,12 @@ pub(crate) use address::Address;
 pub(crate) use browser::{Browser, isolate_network};
 pub(crate) use cgroup::MemoryCgroup;
 pub(crate) use cluster::{Cluster, Options};
-pub(crate) use docker::{Docker, IMAGE};
+pub(crate) use docker::{Docker, HOST as DOCKER_HOST, IMAGE};
 pub(crate) use embedded::Embedded;
 pub(crate) use engine::Engine;
-pub(crate) use guest::{Guest, built_example, sockets_program, test_guest, wasi3_service};
+pub(crate) use guest::{
+    Guest, built_example, sockets_program, tally_program, test_guest, wasi3_service,
+};
 pub(crate) use hosts::Hosts;
 pub(crate) use http::{Http, Token, http_get};
 pub(crate) use kubectl::{CommandOutput, finish, finish_within};
@@ -51,5 +54,6 @@ pub(crate) use redis::Redis;
 pub(crate) use registry::{PASSWORD, Registry, USER, digest};
 pub(crate) use runs::RuntimeKind;
 pub(crate) use suite::{Test, run};
+pub(crate) use tally::commits_in;
 pub(crate) use user::{User, program};
 pub(crate) use wait::{eventually, eventually_within};

@@ -256,6 +256,10 @@ const OWN_WRITES: &[(&str, &str)] = &[
     ("crates/server/src/audit.rs", "rotates a log"),
     ("crates/node-driver/src/volumes.rs", "syncs new directories"),
     (
+        "crates/node-driver/src/volumes/archive/snapshot.rs",
+        "writes back a pod's mapped pages, so that its next write sets the file's times",
+    ),
+    (
         "crates/images/src/registry/layer.rs",
         "learns of a full disk before it reads a download",
     ),

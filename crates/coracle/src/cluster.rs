@@ -378,8 +378,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the file exists or cannot be written, if the cluster is in memory and no passphrase
-    /// is given, or if the cluster has no leader. If no node can provide an image or a volume, saves
-    /// the rest and fails with [`ErrorKind::NotFound`].
+    /// is given, or if the cluster has no leader. If no node can provide an image, or a pod's volumes
+    /// as they are at one instant, saves the rest and fails with [`ErrorKind::NotFound`].
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
         let server = self.server();
         let stream = server.save(passphrase.map(str::to_owned), true).await?;

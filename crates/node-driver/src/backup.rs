@@ -79,8 +79,6 @@ pub struct BackupSummary {
     pub objects: BTreeMap<String, usize>,
     /// The images and volumes in the backup, such as `image web:v1` and `claim shop/data`.
     pub files: Vec<String>,
-    /// The volumes whose files changed while they were being read. Such a copy may be inconsistent.
-    pub changed: Vec<String>,
     /// The images and volumes that are missing from the backup or could not be restored, each with
     /// the reason.
     pub missing: Vec<String>,
@@ -133,8 +131,8 @@ pub fn inspect_stream(
         &mut sections,
         &mut summary,
         |part, bytes| match part {
-            Part::Image { .. } => Ok(false),
-            Part::Volume { .. } => archive::summary(bytes).map(|summary| summary.has_changed),
+            Part::Image { .. } => Ok(()),
+            Part::Volume { .. } => archive::summary(bytes).map(drop),
         },
     )?;
     Ok(summary)
@@ -205,25 +203,22 @@ fn unusable(file: &Path, source: impl std::error::Error + Send + Sync + 'static)
     .because(coracle_disk::Remedy::OtherBackup.after(source))
 }
 
-/// Passes the bytes of each part to `take` and records the results in the summary. `take` returns
-/// whether the files had changed. Returns the parts that were complete and accepted.
+/// Passes the bytes of each part to `take` and records the results in the summary. Returns the
+/// parts that were complete and accepted.
 fn read_parts(
     file: &Path,
     sections: &mut BackupSections,
     summary: &mut BackupSummary,
-    mut take: impl FnMut(&Part, &mut BackupSections) -> io::Result<bool>,
+    mut take: impl FnMut(&Part, &mut BackupSections) -> io::Result<()>,
 ) -> Result<Vec<Part>, Error> {
     let mut taken = Vec::new();
     while let Some(part) = parts::next(sections).map_err(|source| unusable(file, source))? {
-        let has_changed = take(&part, sections).map_err(parts::PartError::Unpack);
+        let unpacked = take(&part, sections).map_err(parts::PartError::Unpack);
         match parts::outcome(sections)
             .map_err(|source| unusable(file, source))?
-            .and(has_changed)
+            .and(unpacked)
         {
-            Ok(has_changed) => {
-                summary
-                    .changed
-                    .extend(has_changed.then(|| part.to_string()));
+            Ok(()) => {
                 summary.files.push(part.to_string());
                 taken.push(part);
             }
@@ -271,16 +266,15 @@ pub fn restore_backup(
     Ok(summary)
 }
 
-/// Writes an image or a volume into a data directory. Returns whether the volume's files had
-/// changed. `images` keeps the directory's store open from the first image on, because opening it
-/// reads the whole index.
+/// Writes an image or a volume into a data directory. `images` keeps the directory's store open
+/// from the first image on, because opening it reads the whole index.
 fn restore_part(
     new: &DataDirectory,
     view: &View,
     images: &mut Option<ImageDirectory>,
     part: &Part,
     bytes: &mut BackupSections,
-) -> io::Result<bool> {
+) -> io::Result<()> {
     let root = new.path();
     match part {
         Part::Image {
@@ -324,26 +318,24 @@ fn restore_part(
             }
             let staging = root.join(volumes::STAGING).join(name);
             let directory = root.join(VOLUMES).join(name);
-            let summary = archive::unpack(bytes, &staging)?;
+            archive::unpack(bytes, &staging)?;
             volumes::install(&staging, &directory)?;
             claims::record(&directory, claim);
             volumes::mark_restored(root, name)?;
-            return Ok(summary.has_changed);
         }
     }
-    Ok(false)
+    Ok(())
 }
 
-/// Stores the archive of a replicated volume, which only a running node can import. Returns whether
-/// the volume's files had changed.
-fn keep_archive(root: &Path, name: &str, bytes: &mut BackupSections) -> io::Result<bool> {
+/// Stores the archive of a replicated volume, which only a running node can import.
+fn keep_archive(root: &Path, name: &str, bytes: &mut BackupSections) -> io::Result<()> {
     let path = volumes::replicated::restored_archive(root, name);
     let mut file = NewFile::begin(&path)?;
     io::copy(bytes, file.file())?;
     file.finish()?;
     let summary = archive::summary(io::BufReader::new(std::fs::File::open(&path)?));
-    let summary = summary.inspect_err(|_| drop(coracle_disk::remove_durably(&path)))?;
-    Ok(summary.has_changed)
+    summary.inspect_err(|_| drop(coracle_disk::remove_durably(&path)))?;
+    Ok(())
 }
 
 /// Points the restored volumes at their new files. The old directories may still exist on this
@@ -444,7 +436,6 @@ fn read_stream(
         time: view.time().rfc3339(),
         objects,
         files: Vec::new(),
-        changed: Vec::new(),
         missing: Vec::new(),
         left_out: left_out(&view, None),
     };

@@ -41,6 +41,7 @@ mod checkpoint;
 mod guests;
 mod host;
 mod machine_faults;
+mod pause;
 #[cfg(feature = "docker")]
 mod runtimes;
 mod store_faults;
@@ -49,6 +50,7 @@ mod views;
 pub use checkpoint::CheckpointStore;
 pub use host::Host;
 pub use machine_faults::MachineFaults;
+pub use pause::PauseError;
 #[cfg(feature = "docker")]
 pub use runtimes::Part;
 #[cfg(feature = "docker")]
@@ -91,11 +93,15 @@ pub struct Nodes {
     pub libraries: Arc<crate::component::Libraries>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct NodeRuntime {
     runtime: Arc<dyn Runtime>,
     /// That of the node's member.
     shutdown: CancellationToken,
+    /// Canceled once the node begins to stop its pods, which ends any pause.
+    stopping: CancellationToken,
+    /// Held during a pause. An Engine does not count the pauses of a container.
+    pause_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Nodes {
@@ -103,7 +109,9 @@ impl Nodes {
     /// checkpoint is written, and must not be reached meanwhile.
     pub fn runtime(&self, node: &str) -> Option<Arc<dyn Runtime>> {
         let runtimes = self.runtimes.read();
-        let NodeRuntime { runtime, shutdown } = runtimes.get(node)?;
+        let NodeRuntime {
+            runtime, shutdown, ..
+        } = runtimes.get(node)?;
         (!shutdown.is_cancelled()).then(|| Arc::clone(runtime))
     }
 
@@ -149,6 +157,7 @@ impl Nodes {
         let Some(queue) = self.loops.read().get(node).cloned() else {
             return Vec::new();
         };
+        self.end_pauses(node);
         let mut log_at = Instant::now() + SLOW_EXIT;
         loop {
             let (reply, answer) = oneshot::channel();
@@ -464,6 +473,8 @@ impl NodeLoop {
         let reachable = NodeRuntime {
             runtime: Arc::clone(&runtime),
             shutdown: self.effects.api.replica().shutdown.clone(),
+            stopping: self.effects.api.replica().shutdown.child_token(),
+            pause_turn: Arc::default(),
         };
         nodes.add(&name, reachable, queue);
         self.effects.real.insert(

@@ -4,6 +4,7 @@
 pub(crate) mod archive;
 mod kept;
 pub(crate) mod replicated;
+pub(crate) mod snapshot;
 mod virtual_time;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,7 @@ pub use self::archive::{Repacked, repack};
 use self::kept::{Retention, Staged, stamped};
 pub use self::replicated::save_archive;
 use crate::claims::{self, VOLUMES};
+use crate::node::{Nodes, PauseError};
 
 /// The subdirectory of a data directory in which files are staged before they become a volume.
 pub(crate) const STAGING: &str = "volumes-staging";
@@ -82,6 +84,14 @@ pub enum VolumeError {
     Fetch { node: String, cause: Box<Self> },
     #[error("{}", archive::describe(.0))]
     Move(io::Error),
+    #[error("the files cannot be read: {}", archive::explain(.0))]
+    Snapshot(io::Error),
+    #[error(
+        "its files keep changing although its pods are paused, so something else writes to them"
+    )]
+    StillWritten,
+    #[error(transparent)]
+    Pause(#[from] PauseError),
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -100,6 +110,8 @@ pub struct Volumes {
     pub link: Link,
     pub nodes: Arc<VolumeNodes>,
     pub replicated: Arc<VolumeHosts>,
+    /// Pauses the pods that write to the volumes of a backup.
+    pub pods: Arc<Nodes>,
 }
 
 impl Volumes {
@@ -251,17 +263,21 @@ impl Volumes {
         let directories = self.directories(node)?;
         // Catch up first, because this member's view may not have the volume's latest state yet.
         self.link.catch_up().await?;
-        let key = ObjectKey::new(PERSISTENT_VOLUMES, "", name);
-        let volume = self.link.replica.view().typed::<Value>(&key);
-        let is_replicated = volume.is_some_and(|volume| {
-            let volume = PersistentVolume(&volume);
-            volume.replicated_handle().is_some() && volume.converting_from().is_none()
-        });
-        if is_replicated {
+        if self.is_replicated(name) {
             self.replicated_files(node, name).await
         } else {
             self.local_files(&directories, node, name).await
         }
+    }
+
+    /// Whether a volume's files are in copies, and not or not yet in a directory.
+    fn is_replicated(&self, name: &str) -> bool {
+        let key = ObjectKey::new(PERSISTENT_VOLUMES, "", name);
+        let volume = self.link.replica.view().typed::<Value>(&key);
+        volume.is_some_and(|volume| {
+            let volume = PersistentVolume(&volume);
+            volume.replicated_handle().is_some() && volume.converting_from().is_none()
+        })
     }
 
     /// Streams an archive of a directory in this process. The member's view must be current.
@@ -271,6 +287,18 @@ impl Volumes {
         node: &str,
         name: &str,
     ) -> Result<Chunks, VolumeError> {
+        let directory = self.local_directory(directories, node, name).await?;
+        Ok(transfer::written_by(move |out| {
+            archive::pack(&directory, out).map(drop)
+        }))
+    }
+
+    async fn local_directory(
+        &self,
+        directories: &Directories,
+        node: &str,
+        name: &str,
+    ) -> Result<PathBuf, VolumeError> {
         let controller = VolumeDirectories {
             node: node.to_owned(),
             parent: VOLUMES,
@@ -279,10 +307,7 @@ impl Volumes {
             .find(&self.link.replica.view(), name)
             .ok_or(VolumeError::NotFound)?;
         let found = directories.call(find).await?;
-        let directory = found.existing.ok_or(VolumeError::DirectoryMissing)?;
-        Ok(transfer::written_by(move |out| {
-            archive::pack(&directory, out).map(drop)
-        }))
+        found.existing.ok_or(VolumeError::DirectoryMissing)
     }
 
     /// Writes a chunk of a restore's archive on a node. Chunks must arrive in order.

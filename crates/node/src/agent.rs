@@ -245,6 +245,8 @@ impl NodeAgent {
             Input::Resolver(resolver) => self.shared.config.resolver = resolver,
             Input::ImageChanged(name) => self.pods.image_changed(&name, now.mono),
             Input::PodCalled(pod) => self.pods.begin_restart(&pod, now.mono),
+            Input::Paused(pod) => self.pods.with(&pod, |worker| worker.pause(now.mono)),
+            Input::Resumed(pod) => self.pods.with(&pod, |worker| worker.resume(now.mono)),
             Input::ClockJumped => self.pods.clock_jumped(now),
             Input::Incarnation(current) => {
                 let previous = self.shared.incarnation.replace(current);

@@ -52,6 +52,11 @@ pub enum Input {
     ImageChanged(String),
     /// A call is waiting for this pod. After a restart of the node, it goes before the others.
     PodCalled(Uid),
+    /// The driver is about to pause this pod for a backup. Until [`Input::Resumed`], the agent does
+    /// not probe, start or stop its containers, and its grace period does not run.
+    Paused(Uid),
+    /// The pod runs again.
+    Resumed(Uid),
     /// The machine slept, or its wall clock was set.
     ClockJumped,
     /// The ID of the cluster's history. If it differs from the last one, the cluster was recovered or

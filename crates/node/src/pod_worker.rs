@@ -4,6 +4,7 @@
 //! The agent passes inputs to the worker and then advances it. Advancing does all the work that is
 //! possible, so a lost or repeated wakeup is harmless.
 
+mod pause;
 mod predecessor;
 mod report;
 mod resize;
@@ -106,6 +107,8 @@ pub(crate) struct PodWorker {
     has_storage_limits: bool,
     /// Whether an Event has reported that some of the pod's files cannot be measured.
     has_unmeasured_files: bool,
+    /// Since when the driver has paused the pod.
+    paused_at: Option<Instant>,
     has_readiness_gates: bool,
     /// Whether an object that the pod references has changed.
     objects_changed: bool,
@@ -166,6 +169,7 @@ impl PodWorker {
             has_predecessor: false,
             has_storage_limits: storage::has_limits(&pod),
             has_unmeasured_files: false,
+            paused_at: None,
             has_readiness_gates: !pod.spec().readiness_gates().is_empty(),
             objects_changed: false,
             initialized: false,

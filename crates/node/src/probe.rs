@@ -117,6 +117,17 @@ impl Prober {
         self.in_flight = None;
     }
 
+    /// Ignores the result of the probe in flight.
+    pub(crate) fn abandon(&mut self) {
+        self.in_flight = None;
+    }
+
+    /// Moves the next probe and the end of the initial delay.
+    pub(crate) fn postpone(&mut self, delay: Duration) {
+        self.earliest = self.earliest.map(|earliest| earliest + delay);
+        self.next = self.next.map(|next| next + delay);
+    }
+
     pub(crate) fn is_active(&self) -> bool {
         self.next.is_some()
     }

@@ -278,6 +278,11 @@ routes! {
     ReadVolume: GET "/volumes/files" (TransferParameters, NoBody) -> Binary {
         permission: TRANSFERS,
     }
+    /// Streams archives of a node's volumes as they are at one instant, for which it pauses their
+    /// pods. `name` lists the volumes, separated by commas. Members send this to each other.
+    SnapshotVolumes: GET "/volumes/snapshot" (TransferParameters, NoBody) -> Binary {
+        permission: TRANSFERS,
+    }
     /// Uploads one piece of the archive from which a node restores a volume.
     UploadVolume: PUT "/volumes/files" (UploadParameters, Binary) -> NoBody {
         permission: TRANSFERS,

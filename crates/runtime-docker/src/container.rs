@@ -5,6 +5,7 @@ pub(crate) mod exec;
 pub(crate) mod listeners;
 pub(crate) mod logs;
 pub(crate) mod options;
+pub(crate) mod pause;
 pub(crate) mod resize;
 pub(crate) mod session;
 pub(crate) mod stats;

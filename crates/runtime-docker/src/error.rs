@@ -27,6 +27,8 @@ pub enum DockerError {
     Api(Box<bollard::errors::Error>),
     #[error("the runtime failed: {0}")]
     Task(JoinError),
+    #[error("a container has started during the pause")]
+    StartedDuringPause,
     #[error("the node is stopping")]
     Stopping,
 

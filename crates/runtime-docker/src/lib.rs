@@ -2,7 +2,8 @@
 //!
 //! This crate executes the decisions of `coracle-node`, so restarts, backoff and health checks are
 //! the same for every runtime. It talks to the Engine through its socket. The only processes that it
-//! spawns are `systemctl`, to set pod-level limits, and `fusermount3`, if it does not run as root.
+//! spawns are `systemctl`, to set pod-level limits, `fusermount3`, if it does not run as root, and
+//! a shell that ends a container's pause if this process dies.
 //!
 //! A pod consists of a sandbox container, which holds its namespaces and its address on the node's
 //! bridge, and the containers that join it. Objects are found by their labels (`coracle.dev/...`),

@@ -18,7 +18,7 @@ use coracle_base::{Collect as _, Timestamp};
 use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{
     ClaimsUsage, Connecting, ContainerId, Destination, DiskUsage, ExistingContainer, ImageError,
-    Login, OpenError, Opening, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime,
+    Login, OpenError, Opening, Pausing, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime,
     RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec,
     StorageUsage, StreamSpec,
 };
@@ -30,7 +30,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use crate::container::{exec, listeners, logs, session, stats};
+use crate::container::{exec, listeners, logs, pause, session, stats};
 use crate::error::DockerError;
 use crate::images::{self, DockerImage};
 use crate::options::DockerOptions;
@@ -480,6 +480,10 @@ async fn adopt(
     if state == ContainerSummaryStateEnum::CREATED {
         return None;
     }
+    if state == ContainerSummaryStateEnum::PAUSED {
+        let thawing = pause::thaw_abandoned(&docker, &docker_id);
+        let _ = tokio::time::timeout(EXISTING_WAIT, thawing).await;
+    }
     let inspecting = docker.inspect_container(&docker_id, None::<InspectContainerOptions>);
     // Older Engines block inspection of a container while an exec in it hangs.
     let found = tokio::time::timeout(EXISTING_WAIT, inspecting)
@@ -772,6 +776,12 @@ impl Runtime for DockerRuntime {
     fn session(&self, spec: SessionSpec) -> Opening {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move { session::open(&shared, spec).await })
+    }
+
+    fn pause(&self, pod: &Uid) -> Pausing {
+        let (task, pausing) = pause::begin(Arc::clone(&self.shared), pod.clone());
+        self.spawn(task);
+        pausing
     }
 
     fn shutdown(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

@@ -1,6 +1,7 @@
 //! A function's view of its container and pod.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -200,9 +201,15 @@ impl Context {
         let mounts = Arc::clone(&self.0.files.mounts);
         let absolute_path = self.absolute(path)?;
         let owner = owner_of(&self.0.sandbox);
+        let entered = poll_fn(|cx| self.0.gate.poll_enter(cx.waker())).await;
+        // The call outlives a poll, so it takes the permission to its thread.
+        let call = move || {
+            let _entered = entered;
+            work(&mounts, &absolute_path)
+        };
         self.0
             .environment
-            .blocking(&owner, move || work(&mounts, &absolute_path))
+            .blocking(&owner, call)
             .await?
             .map_err(|error| named(path, &error))
     }

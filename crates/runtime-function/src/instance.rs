@@ -4,12 +4,14 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use coracle_os::task::{spawn_blocking, spawn_blocking_on};
 use coracle_runtime::budget::{Budget, Owner};
-use coracle_runtime::{ContainerSpec, Exit, LogStream, RuntimeEvent, RuntimeHost, Sandbox, Usage};
+use coracle_runtime::{
+    ContainerSpec, Exit, Gate, LogStream, RuntimeEvent, RuntimeHost, Sandbox, Usage,
+};
 use coracle_sandbox::invocation;
 use coracle_sandbox::pod_files::TERMINATION_MESSAGE_MAX;
 use coracle_sandbox::volume::{self, Prepared};
@@ -73,6 +75,8 @@ pub(crate) struct Instance {
     pub(crate) is_ready: Mutex<bool>,
     /// Canceled when the container exits, which drops its tasks and breaks its connections.
     pub(crate) exited: CancellationToken,
+    /// Holds back the container's tasks and file calls while a backup has paused it.
+    pub(crate) gate: Arc<Gate>,
     /// Canceled once the exit has been reported to the agent.
     reported: CancellationToken,
     termination: CancellationToken,
@@ -103,6 +107,7 @@ impl Instance {
             exec: Mutex::default(),
             is_ready: Mutex::new(true),
             exited: CancellationToken::new(),
+            gate: Arc::default(),
             reported: CancellationToken::new(),
             termination: CancellationToken::new(),
             handles_termination: AtomicBool::new(false),
@@ -190,6 +195,7 @@ impl Instance {
         let run = async move {
             // Approximate CPU time by the wall-clock time spent in `poll`.
             let measured = poll_fn(|cx| {
+                let _entered = ready!(this.gate.poll_enter(cx.waker()));
                 let began = this.environment.measures_cpu.then(Instant::now);
                 let polled = task.as_mut().poll(cx);
                 this.cpu_nanos.fetch_add(

@@ -14,9 +14,9 @@ use coracle_os::names::unique_prefix;
 use coracle_runtime::budget::{Owner, Resource};
 use coracle_runtime::{
     ByteStream, Connecting, ContainerError, ContainerId, ContainerSpec, Destination, DiskUsage,
-    Exit, ImageError, ImageInfo, OpenError, Opening, ProbeAction, ProbeResult, ResetFlag,
-    Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind,
-    Sandbox, Serving, SessionKind, SessionSpec, StreamSpec, Usage, VolumeSource,
+    Exit, Gate, ImageError, ImageInfo, OpenError, Opening, Pausing, ProbeAction, ProbeResult,
+    ResetFlag, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost,
+    RuntimeKind, Sandbox, Serving, SessionKind, SessionSpec, StreamSpec, Usage, VolumeSource,
     canonical_image_name, check_memory_limit,
 };
 use coracle_sandbox::absent::{absent, absent_exit};
@@ -677,6 +677,15 @@ impl Runtime for FunctionRuntime {
             Some(other) => other.session(spec),
             None => Box::pin(ready(self.open_session(&spec))),
         }
+    }
+
+    fn pause(&self, pod: &Uid) -> Pausing {
+        if let Some(other) = self.other_of(pod) {
+            return other.pause(pod);
+        }
+        let instances = self.pod(pod).as_deref().map(Pod::instances);
+        let instances = instances.unwrap_or_default();
+        Gate::pause(instances.iter().map(|it| Arc::clone(&it.gate)))
     }
 
     fn shutdown(&self) -> BoxFuture<'_, ()> {

@@ -21,9 +21,9 @@ use coracle_os::names::unique_prefix;
 use coracle_os::task::{InlineGuard, spawn_blocking};
 use coracle_runtime::budget::{Owner, Resource, limit_with_share, share_of};
 use coracle_runtime::{
-    ByteStream, Connecting, ContainerId, FaultTarget, HttpUsage, ImageError, LOOKUPS_MAX,
-    OpenError, Opening, ResetFlag, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent,
-    RuntimeHost, Serving, SessionSpec, StreamSpec, canonical_image_name,
+    ByteStream, Connecting, ContainerId, FaultTarget, Gate, HttpUsage, ImageError, LOOKUPS_MAX,
+    OpenError, Opening, Pausing, ResetFlag, Responder, Runtime, RuntimeCommand, RuntimeError,
+    RuntimeEvent, RuntimeHost, Serving, SessionSpec, StreamSpec, canonical_image_name,
 };
 use coracle_sandbox::virtual_disk::NodeDisk;
 use parking_lot::Mutex;
@@ -700,6 +700,11 @@ impl Runtime for WasmRuntime {
             return None;
         };
         self.shared.network.responder(pod, *port, *from)
+    }
+
+    fn pause(&self, pod: &Uid) -> Pausing {
+        let containers = self.shared.running_in(pod);
+        Gate::pause(containers.iter().map(|it| Arc::clone(&it.account.gate)))
     }
 
     fn session(&self, spec: SessionSpec) -> Opening {

@@ -28,6 +28,7 @@ pub mod image_volumes;
 mod key_value;
 mod open_error;
 mod open_port;
+mod pause;
 mod reset;
 mod responder;
 mod session;
@@ -50,6 +51,7 @@ pub use image_name::{ImageNameError, canonical_image_name, image_id, repository_
 pub use key_value::{KeyValueCall, KeyValueError, KeyValueFuture, KeyValueResponse};
 pub use open_error::{OpenError, OpenErrorKind};
 pub use open_port::OpenPort;
+pub use pause::{Entered, Gate, Paused, Pausing};
 pub use reset::ResetFlag;
 pub use responder::{HttpBody, Responder};
 pub use session::{
@@ -617,6 +619,13 @@ pub trait Runtime: fmt::Debug + Send + Sync {
 
     /// Opens a session in a container. See [`Session`] for the guarantees.
     fn session(&self, spec: SessionSpec) -> Opening;
+
+    /// Stops all code of a pod's running containers without their noticing, until the result is
+    /// resumed or dropped. A pod that has none here counts as paused.
+    fn pause(&self, pod: &Uid) -> Pausing {
+        let error = RuntimeError::new(format!("the runtime of pod {pod} pauses no pods"));
+        Box::pin(std::future::ready(Err(error)))
+    }
 
     /// Stops and removes everything that would outlive the node. No commands are sent afterward.
     fn shutdown(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

@@ -132,6 +132,7 @@ impl ApiServer {
             link: self.link(),
             nodes: Arc::clone(&self.nodes.volumes),
             replicated: Arc::clone(&self.nodes.replicated),
+            pods: Arc::clone(&self.nodes),
         }
     }
 

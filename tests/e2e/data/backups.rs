@@ -64,7 +64,9 @@ spec:
   selector: {matchLabels: {app: web}}
   template:
     metadata: {labels: {app: web}}
-    spec: {containers: [{name: main, image: web}], volumes: [{name: photos, hostPath: {path: /srv/photos}}]}
+    spec:
+      containers: [{name: main, image: web, volumeMounts: [{name: photos, mountPath: /photos}]}]
+      volumes: [{name: photos, hostPath: {path: /srv/photos}}]
 ";
 const NAMESPACE: &str = "/api/v1/namespaces/shop";
 

@@ -419,6 +419,7 @@ fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
         ])
     };
     let obstacle = cluster.data_dir().join("volumes-staging");
+    fs::remove_dir(&obstacle).expect("the backup has left no copy of the files");
     fs::write(&obstacle, "a file in the place of the directory").unwrap();
     let failed = restore().fails();
     assert!(failed.contains("its pods wait"), "{failed}");

@@ -1,5 +1,6 @@
 //! Docker Engine: images made from scratch for tests, and checks for a cluster's leftovers.
 
+use std::hash::{DefaultHasher, Hasher as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -68,6 +69,28 @@ impl Docker {
         // The program may have changed since the image was last built.
         self.run(&["image", "rm", "-f", name]);
         import(&self.host, name, "exit 0", Some(Path::new(program)));
+    }
+
+    /// Returns an image from the tests' file system that also has a program of `guests/programs`,
+    /// built for this machine.
+    #[track_caller]
+    pub(crate) fn test_program(&self, name: &str) -> String {
+        let source = format!("{}/guests/programs/{name}.rs", env!("CARGO_MANIFEST_DIR"));
+        let mut version = DefaultHasher::new();
+        version.write(&std::fs::read(&source).expect("the program exists"));
+        let image = format!("coracle.test/{name}:{:x}", version.finish());
+        // Another test may be building the same image right now.
+        let _one = lock("images");
+        if self.run(&["image", "inspect", &image]).code != Some(0) {
+            let directory = tempfile::tempdir().expect("a temporary directory can be created");
+            let built = directory.path().join(name);
+            let mut rustc = Command::new("rustc");
+            rustc.args(["--edition", "2024", "-C", "strip=symbols", &source, "-o"]);
+            rustc.arg(&built);
+            finish(rustc).ok();
+            import(&self.host, &image, name, Some(&built));
+        }
+        image
     }
 
     /// Builds an image with a program from this machine, its libraries and an environment variable.

@@ -20,6 +20,12 @@ pub(super) fn notes_program() -> &'static [u8] {
     PROGRAM.get_or_init(|| compile("guests/programs/notes.rs"))
 }
 
+/// Returns `guests/programs/tally.rs`. It is built once per test process.
+pub(crate) fn tally_program() -> &'static [u8] {
+    static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
+    PROGRAM.get_or_init(|| compile("guests/programs/tally.rs"))
+}
+
 /// Builds a program without dependencies. The path is relative to this crate.
 fn compile(source: &str) -> Vec<u8> {
     let source = format!("{}/{source}", env!("CARGO_MANIFEST_DIR"));

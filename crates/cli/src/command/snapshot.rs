@@ -264,15 +264,7 @@ fn print_files(summary: &BackupSummary, print: impl Fn(&str)) {
         print("Images and volumes:");
     }
     for part in &summary.files {
-        let changed = summary.changed.contains(part);
-        print(&format!(
-            "  {part}{}",
-            if changed {
-                " (its files changed while they were read, so they may be inconsistent)"
-            } else {
-                ""
-            }
-        ));
+        print(&format!("  {part}"));
     }
     for data in &summary.left_out {
         print(&format!("It leaves out {data}."));

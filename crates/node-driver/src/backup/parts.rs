@@ -1,24 +1,28 @@
 //! The images and volumes in a backup. Each takes three sections: its `Part`, its bytes, and an
 //! error message that is empty if the bytes are complete.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use coracle_api::ObjectKey;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_api::storage::{DIRECTORY, RESTORE_PENDING, attribute};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_base::{OrderBy as _, wire};
 use coracle_disk::{BackupPieces, BackupSections};
-use coracle_peers::transfer::{self, CHUNKS_MAX, Chunks};
+use coracle_peers::transfer::{self, CHUNKS_MAX};
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
 use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{BackupReport, BackupStream};
 use crate::image_copies::{ImageReplicator, ReplicationError};
+use crate::volumes::snapshot::{Archives, users_on};
 use crate::volumes::{VolumeError, Volumes};
 
 /// The maximum size of a part's description or error message.
@@ -38,6 +42,8 @@ pub(super) enum PartError {
     NoHolder,
     #[error("it was waiting for a restore itself")]
     AwaitsRestore,
+    #[error("its pod has another claim, which was saved before that pod came to this node")]
+    NotAtOneInstant,
     /// The message that the backup file has for this part.
     #[error("{0}")]
     Recorded(String),
@@ -134,6 +140,7 @@ impl Writer {
         for part in unbound {
             self.add(&part, Err(PartError::AwaitsRestore)).await?;
         }
+        let mut wanted = BTreeMap::new();
         for volume in stored {
             let value = volume.value(None);
             let name = volume.key().name.to_string();
@@ -143,19 +150,11 @@ impl Writer {
                 self.add(&part, Err(PartError::AwaitsRestore)).await?;
                 continue;
             }
-            let Some(holders) = holders_of(&value) else {
-                continue;
-            };
-            let mut files = Err(PartError::NoHolder);
-            for node in holders {
-                let sent = volumes.files(&node, &name).await;
-                files = sent.map_err(|cause| PartError::Volume { node, cause });
-                if files.is_ok() {
-                    break;
-                }
+            if let Some(holders) = holders_of(&value) {
+                wanted.insert(name, Wanted { claim, holders });
             }
-            self.add(&Part::Volume { name, claim }, files).await?;
         }
+        self.add_volumes(volumes, wanted).await?;
         for (canonical, version, mut holders) in copies.for_backup().await {
             // Try the nodes of this process first.
             holders.order_by_key(|node| copies.link.remote.has(node));
@@ -181,7 +180,48 @@ impl Writer {
         Ok(())
     }
 
-    async fn add(&mut self, part: &Part, contents: Result<Chunks, PartError>) -> io::Result<()> {
+    /// Adds volumes, by name. Those that belong together come from one instant.
+    async fn add_volumes(
+        &mut self,
+        volumes: &Volumes,
+        mut wanted: BTreeMap<String, Wanted>,
+    ) -> io::Result<()> {
+        let mut saved = BTreeSet::new();
+        while let Some((first, Wanted { holders, .. })) = wanted.first_key_value() {
+            // A backup takes long, so pods and writers may have moved since it began.
+            let view = volumes.link.replica.view();
+            let holders = current_holders(&view, first).unwrap_or_else(|| holders.clone());
+            let group = match holders.first().filter(|node| !volumes.is_down(node)) {
+                Some(node) => group_of(&view, node, first),
+                None => BTreeSet::from([first.clone()]),
+            };
+            drop(view);
+            let is_late = !group.is_disjoint(&saved);
+            let mut names = Vec::from_iter(group);
+            names.retain(|name| wanted.contains_key(name));
+            let mut archives = if is_late {
+                Err(PartError::NotAtOneInstant)
+            } else {
+                fetch(volumes, holders, &names).await
+            };
+            for name in names {
+                let claim = wanted.remove(&name).map(|it| it.claim).unwrap_or_default();
+                saved.insert(name.clone());
+                let contents = match &mut archives {
+                    Ok(archives) => Ok(archives.next_archive()),
+                    Err(reason) => Err(PartError::Recorded(reason.to_string())),
+                };
+                self.add(&Part::Volume { name, claim }, contents).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add(
+        &mut self,
+        part: &Part,
+        contents: Result<BoxStream<'_, io::Result<Bytes>>, PartError>,
+    ) -> io::Result<()> {
         self.end_with(&wire::encode(part)).await?;
         // A part that could not be fetched still gets its three sections, so the backup records
         // why.
@@ -191,6 +231,8 @@ impl Writer {
         let failure = loop {
             match chunks.next().await {
                 Some(Ok(chunk)) => self.pieces.add(&chunk),
+                // An empty reason would mark the part as complete, and a worker can send any text.
+                Some(Err(error)) if error.to_string().is_empty() => break "it failed".to_owned(),
                 Some(Err(error)) => break error.to_string(),
                 None => break String::new(),
             }
@@ -216,6 +258,57 @@ impl Writer {
         }
         Ok(())
     }
+}
+
+/// A volume that a backup has yet to save.
+struct Wanted {
+    claim: String,
+    holders: Vec<String>,
+}
+
+/// Asks the holders of a group's first volume for the group's archives.
+async fn fetch(
+    volumes: &Volumes,
+    mut holders: Vec<String>,
+    names: &[String],
+) -> Result<Archives, PartError> {
+    if names.len() > 1 {
+        // Only the node of the pods can pause them.
+        holders.truncate(1);
+    }
+    let mut archives = Err(PartError::NoHolder);
+    for node in holders {
+        let sent = volumes.archives(&node, names.to_vec()).await;
+        archives = sent.map_err(|cause| PartError::Volume { node, cause });
+        if archives.is_ok() {
+            break;
+        }
+    }
+    archives
+}
+
+/// Returns the volumes of a node that must be saved at the same instant as `volume`, including it.
+/// Those are the other volumes of its pods, the volumes of their other pods, and so on.
+fn group_of(view: &View, node: &str, volume: &str) -> BTreeSet<String> {
+    let is_here = |name: &String| {
+        let holders = current_holders(view, name).unwrap_or_default();
+        holders.first().is_some_and(|first| first == node)
+    };
+    let mut users = users_on(view, node);
+    let mut group = BTreeSet::from([volume.to_owned()]);
+    while let Some(index) = users
+        .iter()
+        .position(|user| user.volumes.keys().any(|name| group.contains(name)))
+    {
+        let names = users.swap_remove(index).volumes.into_keys();
+        group.extend(names.filter(is_here));
+    }
+    group
+}
+
+fn current_holders(view: &View, volume: &str) -> Option<Vec<String>> {
+    let key = ObjectKey::new(PERSISTENT_VOLUMES, "", volume);
+    holders_of(&view.object(&key)?.value(None))
 }
 
 /// Whether a volume is empty only because its files have not been restored yet.

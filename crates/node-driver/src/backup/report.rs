@@ -9,6 +9,7 @@ use coracle_api::resources::{
     CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, PERSISTENT_VOLUMES, PODS, STATEFUL_SETS,
 };
 use coracle_api::storage::claim_of;
+use coracle_api::storage::data::{PodData, Source};
 use coracle_api::typed::{PersistentVolume, Pod};
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_peers::transfer::Chunks;
@@ -71,8 +72,9 @@ pub fn left_out(view: &View, namespace: Option<&str>) -> Vec<String> {
             };
             let workload = view.workload_of(object).key();
             let user = format!("{}/{}", workload.namespace, workload.name);
-            for volume in pod.spec().volumes() {
-                if let Some(path) = volume.json()["hostPath"]["path"].as_str() {
+            // The claims follow below, because they keep their files without a pod.
+            for volume in PodData::of(pod, |_| None).volumes {
+                if let Source::HostPath(path) = volume.source {
                     found.insert(format!("the bind mount {path:?} of {user}"));
                 }
             }

@@ -17,9 +17,9 @@ use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     ByteStream, Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError,
     DatabaseHost, Destination, FaultChange, FaultTarget, ImageError, KeyValueCall, KeyValueFuture,
-    LogStream, Login, LoginsFuture, OpenPort, Opening, PullId, PullPolicy, Resolving, Responder,
-    Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, Serving,
-    SessionSpec, StreamSpec, Usage,
+    LogStream, Login, LoginsFuture, OpenPort, Opening, Paused, Pausing, PullId, PullPolicy,
+    Resolving, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost,
+    RuntimeKind, Serving, SessionSpec, StreamSpec, Usage,
 };
 use coracle_runtime_docker::DockerRuntime;
 use coracle_runtime_wasm::WasmRuntime;
@@ -386,6 +386,22 @@ impl Runtime for Runtimes {
             return self.wasm.session(spec);
         }
         self.of_pod(&spec.pod).session(spec)
+    }
+
+    /// Asks both runtimes, because a pod may have containers and guests.
+    fn pause(&self, pod: &Uid) -> Pausing {
+        let containers = self.docker.pause(pod);
+        let wasm = Arc::clone(&self.wasm);
+        let pod = pod.clone();
+        Box::pin(async move {
+            // The Engine is the slower one, and the guests can run until it has answered.
+            let containers = containers.await?;
+            let guests = wasm.pause(&pod).await?;
+            Ok(Paused::new(async move {
+                guests.resume().await?;
+                containers.resume().await
+            }))
+        })
     }
 
     fn shutdown(&self) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send + '_>> {

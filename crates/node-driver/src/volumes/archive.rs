@@ -5,6 +5,7 @@ mod contents;
 mod entries;
 mod foreign;
 mod replicated;
+pub(crate) mod snapshot;
 mod source;
 
 use std::collections::btree_map::Entry;
@@ -52,7 +53,7 @@ pub(crate) struct Summary {
     checksum: String,
     /// Whether the directory changed while it was being read, in which case the archive may be
     /// inconsistent.
-    pub(crate) has_changed: bool,
+    has_changed: bool,
     /// Up to two of the files' owners, other than the member's own user.
     owners: BTreeSet<u32>,
     /// Why the archive is incomplete. A stream between members has no other way to carry the
@@ -80,6 +81,15 @@ pub(crate) fn describe(error: &io::Error) -> String {
         .map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
+/// Formats an error that occurred while a volume's files were being read.
+pub(crate) fn explain(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        format!("{error}; only root reads the files of a container's other users")
+    } else {
+        error.to_string()
+    }
+}
+
 /// Writes an archive of a directory. It preserves modes, owners, file times, links and holes, and
 /// skips sockets, pipes and devices.
 ///
@@ -102,13 +112,7 @@ fn pack_with(
     let mut packer = Packer::new(out, checksum);
     if let Err(error) = top.and_then(|top| add_files(top, &mut packer)) {
         packer.summary.is_damaged = error.kind() == io::ErrorKind::InvalidData;
-        let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
-        let advice = if is_refused {
-            "; only root reads the files of a container's other users"
-        } else {
-            ""
-        };
-        packer.summary.error = Some(format!("{error}{advice}"));
+        packer.summary.error = Some(explain(&error));
     }
     packer.finish()
 }
@@ -233,8 +237,8 @@ fn add_files(top: &dyn Source, packer: &mut Packer<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Visits a directory and everything below it in name order. Returns a digest of the names, sizes
-/// and times.
+/// Visits a directory and everything below it in name order. Returns a digest of the names and
+/// the metadata.
 fn walk(
     top: &dyn Source,
     mut visit: impl FnMut(&Path, &Facts) -> io::Result<()>,
@@ -246,7 +250,7 @@ fn walk(
         let mut step = || -> io::Result<()> {
             let found = top.facts(&path)?;
             stamps.update(&path_bytes(&path));
-            stamps.update(format!("{} {:?}", found.length, found.modified).as_bytes());
+            stamps.update(format!("{found:?}").as_bytes());
             visit(&path, &found)?;
             let first = waiting.len();
             for name in (found.kind == Some(EntryType::Directory))

@@ -30,7 +30,15 @@ impl Volumes {
         let host = self.host(node)?;
         let handle = name.to_owned();
         let files = blocking(move || host.point_in_time(&handle).map_err(io::Error::other)).await?;
-        // Check this afterward, because an import may have begun at any moment before.
+        self.check_is_finished(name).await?;
+        Ok(transfer::written_by(move |out| {
+            archive::export(&*files, out).map(drop)
+        }))
+    }
+
+    /// Fails if a restore has not filled a volume yet. Call it after pinning the volume, because an
+    /// import may have begun at any moment before.
+    pub(super) async fn check_is_finished(&self, name: &str) -> Result<(), VolumeError> {
         self.link.catch_up().await?;
         let key = ObjectKey::new(PERSISTENT_VOLUMES, "", name);
         let volume = self.link.replica.view().typed::<Value>(&key);
@@ -38,9 +46,7 @@ impl Volumes {
         if PersistentVolume(&volume).awaits_restore() {
             return Err(VolumeError::Unfinished);
         }
-        Ok(transfer::written_by(move |out| {
-            archive::export(&*files, out).map(drop)
-        }))
+        Ok(())
     }
 
     pub(super) async fn import_call(
@@ -108,7 +114,7 @@ impl Volumes {
         Ok(())
     }
 
-    fn host(&self, node: &str) -> Result<Arc<dyn coracle_volume::Volumes>, VolumeError> {
+    pub(super) fn host(&self, node: &str) -> Result<Arc<dyn coracle_volume::Volumes>, VolumeError> {
         match self.replicated.of(node) {
             Some(host) => Ok(host),
             None if self.link.replica.clock.is_virtual() => Err(VolumeError::VirtualTime),

@@ -792,13 +792,12 @@ impl Pods {
         if let Some(uid) = self.restarts.due() {
             self.begin_restart(&uid, self.now);
         }
-        // A pod that has to stop does not wait for its turn.
         let is_held = |uid: &Uid| {
-            self.restarts.is_queued(uid)
-                && self
-                    .workers
-                    .get(uid)
-                    .is_some_and(|worker| worker.is_preparing())
+            self.workers.get(uid).is_some_and(|worker| {
+                // A pod that has to stop does not wait for its turn.
+                let awaits_turn = self.restarts.is_queued(uid) && worker.is_preparing();
+                awaits_turn || worker.is_paused()
+            })
         };
         std::iter::from_fn(|| self.touched.waiting.pop_first()).find(|uid| !is_held(uid))
     }

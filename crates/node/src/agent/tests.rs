@@ -12,6 +12,7 @@ mod harness;
 mod images;
 mod limits;
 mod order_and_probes;
+mod pauses;
 mod pressure;
 mod readiness;
 mod reconnection;

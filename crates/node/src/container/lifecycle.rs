@@ -532,6 +532,22 @@ impl Container {
         Some(format!("{}{failed}", phrases::STOPPED_FOR_FAILING))
     }
 
+    /// Ignores the results of the probes in flight, which a pause would make fail.
+    pub(crate) fn abandon_probes(&mut self) {
+        self.probers.iter_mut().for_each(probe::Prober::abandon);
+    }
+
+    /// Gives back the time for which the container was paused.
+    pub(crate) fn postpone(&mut self, lost: Duration) {
+        for prober in &mut self.probers {
+            prober.postpone(lost);
+        }
+        if let Some(stop) = &mut self.stop {
+            stop.grace_deadline = stop.grace_deadline + lost;
+            stop.deadline = stop.deadline + lost;
+        }
+    }
+
     pub(crate) fn is_stopping(&self) -> bool {
         self.stop.is_some()
     }

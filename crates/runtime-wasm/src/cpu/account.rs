@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_runtime::budget::{Bucket, Owner};
-use coracle_runtime::{Limits, MemoryLimitError, Usage};
+use coracle_runtime::{Gate, Limits, MemoryLimitError, Usage};
 use parking_lot::Mutex;
 
 use self::quota::Quota;
@@ -71,6 +71,8 @@ pub(crate) struct Account {
     pub(crate) instance_memory_max: Option<u64>,
     /// Whether time slices are measured in instructions.
     pub(crate) by_fuel: bool,
+    /// Holds back the container's guests between two slices while a backup has paused them.
+    pub(crate) gate: Arc<Gate>,
     /// `None` unless time is virtual.
     pub(crate) virtual_pod: Option<Arc<VirtualPod>>,
     /// The number of instructions between updates of an instance's fuel count. With a fuel rate,
@@ -120,6 +122,7 @@ impl Account {
             may_block: false,
             instance_memory_max: None,
             by_fuel,
+            gate: Arc::default(),
             virtual_pod: None,
             fuel_interval: if by_fuel { SLICE_FUEL_MAX } else { often },
             fuel_used: AtomicU64::new(0),

@@ -565,16 +565,24 @@ impl<F: Future> Guest<F> {
 
     /// Polls the guest for one timed slice that begins at `now`. Afterwards, `wakes` shows whether
     /// the guest has more work.
-    fn run(&mut self, task: &Waker, slice: Slice, now: Instant) -> Poll<F::Output> {
+    fn run(
+        &mut self,
+        account: &Account,
+        task: &Waker,
+        slice: Slice,
+        now: Instant,
+    ) -> Poll<F::Output> {
         let _runs = Running;
         SLICE.set(slice);
         SINCE.set(Some(now));
         HAS_FILES.set(self.has_files);
         HAS_NEW_REQUEST.set(false);
-        let polled = self
-            .future
-            .as_mut()
-            .poll(&mut Context::from_waker(self.wakes.begin(task)));
+        let waker = self.wakes.begin(task);
+        let polled = match account.gate.poll_enter(waker) {
+            Poll::Ready(_entered) => self.future.as_mut().poll(&mut Context::from_waker(waker)),
+            // A paused guest waits as it would for a socket, and holds no thread.
+            Poll::Pending => Poll::Pending,
+        };
         self.wakes.end();
         self.spins = SLICE.get() == Slice::Ended;
         self.has_files = HAS_FILES.get();
@@ -597,7 +605,7 @@ impl<F: Future> Guest<F> {
         }
         let now = Instant::now();
         let time = Turn::begin(now);
-        let polled = self.run(task, Slice::Begins, now);
+        let polled = self.run(account, task, Slice::Begins, now);
         let nanos = time.end(Instant::now());
         self.charge_cpu(account, nanos);
         if IS_ON_CALLER.get() {
@@ -632,7 +640,7 @@ impl<F: Future> Guest<F> {
                 return Poll::Pending;
             }
             let now = Instant::now();
-            let polled = self.run(task, slice, now);
+            let polled = self.run(account, task, slice, now);
             slice = Slice::Running;
             let nanos = time.lap();
             self.charge_cpu(account, nanos);

@@ -474,6 +474,7 @@ impl<'a> Incoming<'a> {
             RouteId::OfferImage
             | RouteId::ReadImage
             | RouteId::ReadVolume
+            | RouteId::SnapshotVolumes
             | RouteId::UploadVolume => Response::new(Box::pin(self.transfer(route, bytes)).await?),
 
             RouteId::ListMembers => reply(ListMembers, &admin::members(server).await),
@@ -638,6 +639,14 @@ impl<'a> Incoming<'a> {
                 let volume = self.parameters(ReadVolume);
                 let files = volumes.files(&volume.node, &volume.name).await;
                 files
+                    .map(Body::from_stream)
+                    .map_err(|error| Status::bad_request(error.to_string()))
+            }
+            RouteId::SnapshotVolumes => {
+                let wanted = self.parameters(SnapshotVolumes);
+                let names = wanted.name.split(',').map(str::to_owned).collect();
+                let frames = volumes.snapshot(&wanted.node, names).await;
+                frames
                     .map(Body::from_stream)
                     .map_err(|error| Status::bad_request(error.to_string()))
             }

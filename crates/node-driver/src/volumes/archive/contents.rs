@@ -14,7 +14,7 @@ use super::source::Data;
 /// except at the end of the file.
 const BLOCK_BYTES: usize = 4 << 10;
 /// How much of a file is read at once: a whole number of blocks.
-const CHUNK_BYTES: u64 = 256 << 10;
+pub(super) const CHUNK_BYTES: u64 = 256 << 10;
 /// The maximum number of data ranges in one file. Both the sender and the receiver hold the list in
 /// memory.
 const RANGES_MAX: usize = 1_000_000;
@@ -201,7 +201,7 @@ fn describe_sparse(header: &mut Header, ranges: &[Range<u64>], length: u64) -> V
 }
 
 /// The ranges of a file's first `length` bytes that may hold data, in order and in whole blocks.
-fn data_ranges(file: &dyn Data, length: u64) -> io::Result<Vec<Range<u64>>> {
+pub(super) fn data_ranges(file: &dyn Data, length: u64) -> io::Result<Vec<Range<u64>>> {
     const BLOCK: u64 = BLOCK_BYTES as u64;
     let mut ranges: Vec<Range<u64>> = Vec::new();
     let mut offset = 0;

@@ -197,6 +197,7 @@ impl Source for Files<'_> {
     fn facts(&self, path: &Path) -> io::Result<Facts> {
         let found = self.find(path)?;
         let nanos = u64::try_from(found.modified.as_nanos()).unwrap_or_default();
+        let modified = SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos);
         Ok(Facts {
             kind: match found.kind {
                 FileKind::File => Some(EntryType::Regular),
@@ -205,7 +206,9 @@ impl Source for Files<'_> {
                 FileKind::Pipe | FileKind::Socket => None,
             },
             length: found.length,
-            modified: SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos),
+            modified,
+            changed: modified,
+            number: found.inode.0,
             mode: found.permissions.mode,
             user: found.permissions.uid,
             group: found.permissions.gid,

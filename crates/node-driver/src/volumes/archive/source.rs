@@ -36,11 +36,16 @@ pub(super) trait Data {
 }
 
 /// The metadata of a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Facts {
     /// `None` for a socket, a pipe or a device.
     pub(super) kind: Option<EntryType>,
     pub(super) length: u64,
     pub(super) modified: SystemTime,
+    /// When the contents or the metadata last changed. On Unix, no program can set this back.
+    pub(super) changed: SystemTime,
+    /// Tells the file from another that has taken its name. It is zero where it is unknown.
+    pub(super) number: u64,
     pub(super) mode: u32,
     pub(super) user: u32,
     pub(super) group: u32,
@@ -48,7 +53,7 @@ pub(super) struct Facts {
     pub(super) inode: Option<Inode>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Inode {
     pub(super) device: u64,
     pub(super) number: u64,
@@ -57,10 +62,13 @@ pub(super) struct Inode {
 impl Source for Dir {
     fn facts(&self, path: &Path) -> io::Result<Facts> {
         let found = self.symlink_metadata(path)?;
+        let modified = found.modified()?.into_std();
         let portable = Facts {
             kind: kind_of(&found),
             length: found.len(),
-            modified: found.modified()?.into_std(),
+            modified,
+            changed: modified,
+            number: 0,
             mode: if found.is_dir() { 0o777 } else { 0o666 },
             user: 0,
             group: 0,
@@ -148,7 +156,11 @@ fn kind_of(found: &Metadata) -> Option<EntryType> {
 #[cfg(unix)]
 fn with_unix_facts(portable: Facts, found: &Metadata) -> Facts {
     use cap_std::fs::MetadataExt as _;
+    let seconds = u64::try_from(found.ctime()).unwrap_or_default();
+    let changed = std::time::Duration::new(seconds, found.ctime_nsec() as u32);
     Facts {
+        changed: SystemTime::UNIX_EPOCH + changed,
+        number: found.ino(),
         mode: found.mode() & 0o7777,
         user: found.uid(),
         group: found.gid(),

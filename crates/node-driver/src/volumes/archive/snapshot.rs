@@ -1,0 +1,479 @@
+//! A directory's files as they were at one instant, on a file system that has no snapshots.
+//!
+//! The files are copied while their pods run. The pods are then paused, and the copy is brought up
+//! to date. The pause is short because it skips the files that have *settled*, and writes only the
+//! blocks of the others that differ.
+//!
+//! A file's times do not prove that it is unchanged. Two writes can get the same time, and a write
+//! through a memory mapping sets the time only if its page was clean. So a file counts as settled
+//! only if its last change was long ago, all pages have been written back since, and it has kept
+//! the same inode and times. Every other file is compared byte by byte.
+//!
+//! A settled file is copied only if there is room. Otherwise the archive reads it in place, and
+//! fails if it has changed by then. So a large claim that mostly rests fits on a nearly full disk.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Seek as _, SeekFrom, Write};
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use cap_std::fs::Dir;
+use coracle_base::OrderBy as _;
+use coracle_disk::directories::create_private_dir;
+use coracle_os::disk::Space;
+use tar::EntryType;
+use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
+
+use super::contents::{CHUNK_BYTES, Checksum, data_ranges};
+use super::source::{Data, Facts, Names, Source};
+use super::{Summary, pack_with, walk};
+
+/// How long ago a settled file was last changed. It is far longer than a tick of any file system's
+/// clock, and than a write that has set the time but not yet stored its data.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+/// The longest tick of the clock from which Linux takes the times of files.
+pub(crate) const CLOCK_TICK: Duration = Duration::from_millis(10);
+/// The part of a file that one thread takes at a time.
+const PIECE_BYTES: u64 = 8 << 20;
+/// More threads than this only compete for the memory's bandwidth.
+const THREADS_MAX: usize = 4;
+/// The unit in which a copy is corrected.
+const BLOCK_BYTES: usize = 16 << 10;
+/// What copies leave free on any disk.
+const RESERVE_BYTES_MIN: u64 = 16 << 20;
+
+/// What copies must leave free on their disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reserve {
+    bytes: u64,
+    inodes: u64,
+}
+
+impl Reserve {
+    /// Lets copies take `room` bytes of a disk that has `space`, and half of its free inodes.
+    pub(crate) fn new(space: &Space, room: u64) -> Self {
+        Self {
+            // The member's own log must still fit.
+            bytes: space
+                .bytes
+                .available
+                .saturating_sub(room)
+                .max(RESERVE_BYTES_MIN),
+            inodes: space.inodes.available / 2,
+        }
+    }
+
+    /// Returns a larger reserve, which also has half of the room that this one leaves.
+    pub(crate) fn with_half_of_the_rest(self, space: &Space) -> Self {
+        Self {
+            bytes: self.bytes.midpoint(space.bytes.available),
+            inodes: self.inodes.midpoint(space.inodes.available),
+        }
+    }
+
+    fn allows(self, directory: &Path, bytes: u64) -> io::Result<bool> {
+        let space = coracle_os::disk::space(directory)?;
+        Ok(space.inodes.available >= self.inodes
+            && space.bytes.available.saturating_sub(self.bytes) >= bytes)
+    }
+}
+
+pub(crate) struct Snapshot {
+    directory: PathBuf,
+    /// The directory, as the latest listing has opened it.
+    top: Dir,
+    entries: BTreeMap<PathBuf, Entry>,
+    /// The digest of the latest listing.
+    stamps: Vec<u8>,
+    /// Holds the copies, which are named by numbers.
+    copies: TempDir,
+    copy_count: u64,
+}
+
+struct Entry {
+    facts: Facts,
+    link_target: Option<PathBuf>,
+    is_settled: bool,
+    copy: Option<FileCopy>,
+}
+
+struct FileCopy {
+    number: u64,
+    /// Where the original has data. The copy may have stale bytes elsewhere.
+    ranges: Vec<Range<u64>>,
+}
+
+/// Which files a round copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Files {
+    /// Those that may have changed. The round fails if one has no room.
+    Changing,
+    /// The others, as far as there is room.
+    Settled,
+}
+
+impl Snapshot {
+    /// Lists a directory, and finds the files that have settled. The copies will be in a temporary
+    /// directory below `staging`.
+    pub(crate) fn begin(directory: PathBuf, staging: &Path) -> io::Result<Self> {
+        Self::begin_with(directory, staging, SETTLED_AFTER)
+    }
+
+    pub(super) fn begin_with(
+        directory: PathBuf,
+        staging: &Path,
+        settled_after: Duration,
+    ) -> io::Result<Self> {
+        create_private_dir(staging)?;
+        let mut snapshot = Self {
+            top: open(&directory)?,
+            directory,
+            entries: BTreeMap::new(),
+            stamps: Vec::new(),
+            // No volume's name begins with a dot.
+            copies: TempDir::with_prefix_in(".backup-", staging)?,
+            copy_count: 0,
+        };
+        snapshot.list()?;
+        let mut has_settled_files = false;
+        for entry in snapshot.entries.values_mut() {
+            let age = entry.facts.changed.elapsed().unwrap_or_default();
+            entry.is_settled = entry.is_file() && age >= settled_after;
+            has_settled_files |= entry.is_settled;
+        }
+        if has_settled_files && !make_writes_set_times(&snapshot.directory) {
+            for entry in snapshot.entries.values_mut() {
+                entry.is_settled = false;
+            }
+        }
+        Ok(snapshot)
+    }
+
+    /// Reads the names and the metadata again. The copies stay, as the start for the next round.
+    pub(crate) fn list(&mut self) -> io::Result<()> {
+        // Open it again, because a move or a restore may have taken the directory away.
+        self.top = open(&self.directory)?;
+        let mut earlier = std::mem::take(&mut self.entries);
+        self.stamps = walk(&self.top, |path, facts| {
+            let is_link = facts.kind == Some(EntryType::Symlink);
+            let link_target = is_link.then(|| self.top.link_target(path)).transpose()?;
+            let known = earlier.remove(path);
+            let entry = Entry {
+                facts: facts.clone(),
+                link_target,
+                is_settled: known
+                    .as_ref()
+                    .is_some_and(|known| known.is_settled && known.facts == *facts),
+                copy: known.and_then(|known| known.copy),
+            };
+            self.entries.insert(path.to_owned(), entry);
+            Ok(())
+        })?;
+        Ok(())
+    }
+
+    /// Makes the copies of listed files equal to their originals.
+    pub(crate) fn copy(
+        &mut self,
+        files: Files,
+        reserve: Reserve,
+        canceled: &CancellationToken,
+    ) -> io::Result<()> {
+        let mut wanted: Vec<_> = self.entries.iter_mut().collect();
+        wanted.retain(|(_, it)| it.is_file() && it.is_settled == (files == Files::Settled));
+        // If the room runs out, those that are left are the least likely to change.
+        wanted.order_by_key(|(_, entry)| Reverse(entry.facts.changed));
+        for (path, entry) in wanted {
+            let earlier = entry.copy.take();
+            let number = earlier.as_ref().map_or(self.copy_count, |it| it.number);
+            self.copy_count += 1;
+            let update = Update {
+                top: &self.top,
+                path,
+                length: entry.facts.length,
+                copy: self.copies.path().join(number.to_string()),
+                earlier,
+                canceled,
+            };
+            match update.run(reserve) {
+                Ok(ranges) => entry.copy = Some(FileCopy { number, ranges }),
+                // A pod has removed it, which the next listing shows.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error)
+                    if error.kind() == io::ErrorKind::StorageFull && files == Files::Settled => {}
+                Err(error) => {
+                    let message = format!("{}: {error}", path.display());
+                    return Err(io::Error::new(error.kind(), message));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the directory is still as it was listed.
+    pub(crate) fn is_current(&self) -> io::Result<bool> {
+        Ok(walk(&open(&self.directory)?, |_, _| Ok(()))? == self.stamps)
+    }
+
+    /// Like [`super::pack`], for the files as they were last listed and copied.
+    pub(crate) fn pack(&self, out: &mut dyn Write) -> io::Result<Summary> {
+        pack_with(Ok(self), out, Checksum::new())
+    }
+
+    fn entry(&self, path: &Path) -> io::Result<&Entry> {
+        let entry = self.entries.get(path);
+        entry.ok_or_else(|| io::Error::other("it was never listed"))
+    }
+}
+
+impl Entry {
+    fn is_file(&self) -> bool {
+        self.facts.kind == Some(EntryType::Regular)
+    }
+}
+
+fn open(directory: &Path) -> io::Result<Dir> {
+    Dir::open_ambient_dir(directory, cap_std::ambient_authority())
+}
+
+/// Makes sure that any later write to a file below a directory changes its times. Returns `false`
+/// if the file system cannot promise that.
+///
+/// These file systems make a mapped page read-only when they write it back, and set the times when
+/// it becomes writable again. Others, such as tmpfs and NFS, do not.
+#[cfg(target_os = "linux")]
+fn make_writes_set_times(directory: &Path) -> bool {
+    const EXT4: u32 = 0xEF53;
+    const XFS: u32 = 0x5846_5342;
+    const BTRFS: u32 = 0x9123_683E;
+    const F2FS: u32 = 0xF2F5_2010;
+    let kind = rustix::fs::statfs(directory).map(|found| found.f_type as u32);
+    matches!(kind, Ok(EXT4 | XFS | BTRFS | F2FS)) && coracle_os::disk::sync_tree(directory).is_ok()
+}
+
+/// Only Linux runs containers, and a guest cannot map a file.
+#[cfg(not(target_os = "linux"))]
+fn make_writes_set_times(_directory: &Path) -> bool {
+    true
+}
+
+/// The work of making one copy equal to its original.
+struct Update<'a> {
+    top: &'a Dir,
+    path: &'a Path,
+    length: u64,
+    copy: PathBuf,
+    earlier: Option<FileCopy>,
+    canceled: &'a CancellationToken,
+}
+
+impl Update<'_> {
+    /// Returns the ranges that have data.
+    fn run(&self, reserve: Reserve) -> io::Result<Vec<Range<u64>>> {
+        self.check_is_wanted()?;
+        let ranges = data_ranges(&*self.top.data(self.path)?, self.length)?;
+        let taken = self.earlier.as_ref().map_or(0, |it| bytes_in(&it.ranges));
+        let growth = bytes_in(&ranges).saturating_sub(taken);
+        if growth > 0 && !reserve.allows(self.copy.parent().unwrap_or(&self.copy), growth)? {
+            let message = format!("the node's disk lacks {growth} bytes for a copy of it");
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+        }
+        self.open_copy()?.set_len(self.length)?;
+
+        let pieces: Vec<_> = ranges
+            .iter()
+            .flat_map(|range| split(range.clone(), PIECE_BYTES))
+            .collect();
+        let next = AtomicUsize::new(0);
+        let work = || {
+            let mine = std::iter::from_fn(|| pieces.get(next.fetch_add(1, Ordering::Relaxed)));
+            self.copy_pieces(mine)
+        };
+        if bytes_in(&ranges) <= PIECE_BYTES {
+            work()?;
+        } else {
+            on_several_threads(&work)?;
+        }
+        Ok(ranges)
+    }
+
+    fn copy_pieces<'a>(&self, pieces: impl Iterator<Item = &'a Range<u64>>) -> io::Result<()> {
+        // Each thread needs files of its own, because a file has one position.
+        let original = self.top.data(self.path)?;
+        let mut copy = self.open_copy()?;
+        let mut new = Vec::new();
+        let mut old = Vec::new();
+        for chunk in pieces.flat_map(|piece| split(piece.clone(), CHUNK_BYTES)) {
+            self.check_is_wanted()?;
+            read_chunk(&*original, &chunk, &mut new)?;
+            if self.earlier.is_none() {
+                write_at(&mut copy, chunk.start, &new)?;
+                continue;
+            }
+            read_chunk(&copy, &chunk, &mut old)?;
+            let blocks = new.chunks(BLOCK_BYTES).zip(old.chunks(BLOCK_BYTES));
+            for (offset, (new, old)) in chunk.step_by(BLOCK_BYTES).zip(blocks) {
+                if new != old {
+                    write_at(&mut copy, offset, new)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn open_copy(&self) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        // `NotFound` would mean that the original is gone.
+        options.open(&self.copy).map_err(io::Error::other)
+    }
+
+    fn check_is_wanted(&self) -> io::Result<()> {
+        if self.canceled.is_cancelled() {
+            return Err(io::Error::other("the copy was canceled"));
+        }
+        Ok(())
+    }
+}
+
+fn on_several_threads(work: &(dyn Fn() -> io::Result<()> + Sync)) -> io::Result<()> {
+    let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    std::thread::scope(|scope| {
+        // If a thread cannot be started, the others do its work.
+        let others: Vec<_> = (1..cpus.min(THREADS_MAX))
+            .filter_map(|_| std::thread::Builder::new().spawn_scoped(scope, work).ok())
+            .collect();
+        work()?;
+        others.into_iter().try_for_each(|thread| {
+            let joined = thread.join();
+            joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    })
+}
+
+fn bytes_in(ranges: &[Range<u64>]) -> u64 {
+    ranges.iter().map(|range| range.end - range.start).sum()
+}
+
+fn split(range: Range<u64>, bytes_max: u64) -> impl Iterator<Item = Range<u64>> {
+    let end = range.end;
+    let starts = range.step_by(bytes_max as usize);
+    starts.map(move |start| start..end.min(start + bytes_max))
+}
+
+/// Pads the chunk with zeros if the file has shrunk.
+fn read_chunk(file: &dyn Data, chunk: &Range<u64>, into: &mut Vec<u8>) -> io::Result<()> {
+    let length = (chunk.end - chunk.start) as usize;
+    into.clear();
+    into.reserve(length);
+    file.read_range(chunk.clone(), into)?;
+    into.resize(length, 0);
+    Ok(())
+}
+
+fn write_at(file: &mut File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    file.seek(SeekFrom::Start(offset))?;
+    file.write_all(bytes)
+}
+
+/// No error has the kind `NotFound`, because no file may be left out silently.
+impl Source for Snapshot {
+    fn facts(&self, path: &Path) -> io::Result<Facts> {
+        Ok(self.entry(path)?.facts.clone())
+    }
+
+    fn names(&self, directory: &Path) -> io::Result<Names<'_>> {
+        let paths = self.entries.range(directory.to_owned()..);
+        let names: Vec<_> = paths
+            .take_while(|(path, _)| path.starts_with(directory))
+            .filter(|(path, _)| path.parent() == Some(directory))
+            .filter_map(|(path, _)| path.file_name())
+            .collect();
+        Ok(Box::new(names.into_iter().map(|name| Ok(name.to_owned()))))
+    }
+
+    fn link_target(&self, path: &Path) -> io::Result<PathBuf> {
+        let target = self.entry(path)?.link_target.clone();
+        target.ok_or_else(|| io::Error::other("it is not a link"))
+    }
+
+    fn data(&self, path: &Path) -> io::Result<Box<dyn Data + '_>> {
+        let entry = self.entry(path)?;
+        if let Some(FileCopy { number, ranges }) = &entry.copy {
+            let file = File::open(self.copies.path().join(number.to_string()));
+            let file = file.map_err(io::Error::other)?;
+            return Ok(Box::new(Copied { file, ranges }));
+        }
+        let in_place = InPlace {
+            file: self.top.data(path).map_err(|_| changed_without_copy())?,
+            top: &self.top,
+            path: path.to_owned(),
+            facts: &entry.facts,
+        };
+        in_place.check()?;
+        Ok(Box::new(in_place))
+    }
+
+    fn own_user(&self) -> u32 {
+        self.top.own_user()
+    }
+}
+
+struct Copied<'a> {
+    file: File,
+    ranges: &'a [Range<u64>],
+}
+
+impl Data for Copied<'_> {
+    fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
+        let index = self.ranges.partition_point(|range| range.end <= offset);
+        let range = self.ranges.get(index);
+        Ok(range.map(|range| range.start.max(offset)..range.end))
+    }
+
+    fn read_range(&self, range: Range<u64>, into: &mut Vec<u8>) -> io::Result<()> {
+        self.file.read_range(range, into)
+    }
+}
+
+/// A settled file that has no copy. Every read proves afterwards that it is still the same.
+struct InPlace<'a> {
+    file: Box<dyn Data + 'a>,
+    top: &'a Dir,
+    path: PathBuf,
+    facts: &'a Facts,
+}
+
+impl InPlace<'_> {
+    fn check(&self) -> io::Result<()> {
+        match self.top.facts(&self.path) {
+            Ok(facts) if facts == *self.facts => Ok(()),
+            _ => Err(changed_without_copy()),
+        }
+    }
+}
+
+impl Data for InPlace<'_> {
+    fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
+        let range = self.file.next_data(offset)?;
+        self.check().map(|()| range)
+    }
+
+    fn read_range(&self, range: Range<u64>, into: &mut Vec<u8>) -> io::Result<()> {
+        self.file.read_range(range, into)?;
+        self.check()
+    }
+}
+
+fn changed_without_copy() -> io::Error {
+    io::Error::other("it changed during the backup, and the node's disk had no room for a copy")
+}
+
+#[cfg(all(test, unix))]
+mod tests;
