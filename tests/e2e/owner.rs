@@ -6,6 +6,7 @@
 
 mod actions;
 mod application;
+mod backups;
 mod checks;
 mod failure;
 mod machine;
@@ -28,7 +29,8 @@ use clap::{Parser, ValueEnum as _};
 use proptest::strategy::{Strategy as _, ValueTree};
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 
-use crate::harness::{Need, missing, test_guest};
+use crate::harness::{DOCKER_HOST, Docker, Need, missing, test_guest};
+use application::Images;
 use failure::Failure;
 use session::{Session, Shared};
 use stats::Stats;
@@ -36,7 +38,12 @@ use step::{Action, Step};
 
 /// The argument that selects this run instead of the tests.
 pub(crate) const COMMAND: &str = "owner";
-const NEEDS: [Need; 3] = [Need::Kubectl, Need::WasmTargets, Need::Members(3)];
+const NEEDS: [Need; 4] = [
+    Need::Kubectl,
+    Need::Docker,
+    Need::WasmTargets,
+    Need::Members(3),
+];
 
 /// Runs random sequences of an owner's commands, and checks that none of them loses data.
 #[derive(Debug, Parser)]
@@ -108,9 +115,14 @@ pub(crate) fn run() -> ExitCode {
     }
     machine::handle_ctrl_c();
     let directory = tempfile::tempdir().expect("a temporary directory can be created");
+    let docker = Docker::without_image(DOCKER_HOST);
     let shared = Shared {
         program: directory.path().join("coracle"),
         guest: test_guest("ledger"),
+        images: Images {
+            ledger: docker.test_program("ledger"),
+            tally: docker.test_program("tally"),
+        },
         stats: Stats::default(),
     };
     // Copy the binary, so that a later build cannot replace it.
@@ -228,7 +240,8 @@ fn run_sequence(shared: &Shared, steps: &[Step]) -> Result<(), Counterexample> {
             begun.push(*step);
             session.take(*step)?;
         }
-        session.repair()
+        session.repair()?;
+        session.open_scheduled_backups()
     };
     let Err(failure) = run() else {
         return Ok(());

@@ -1,6 +1,7 @@
 //! Turns a step into commands. Those about members are in `members.rs`.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use super::application::Application;
@@ -27,6 +28,7 @@ impl Session<'_> {
         self.is_in_doubt = outcome == Outcome::Interrupted;
         self.settle()?;
         self.is_in_doubt = false;
+        self.open_scheduled_backups()?;
         self.shared
             .stats
             .count(step.action, outcome, began.elapsed());
@@ -40,11 +42,19 @@ impl Session<'_> {
             Action::Up | Action::Down | Action::DownEach => self.running(),
             Action::Join => self.machines_where(|machine| !machine.is_member),
             Action::Remove if self.members().len() == 1 => Vec::new(),
+            // Fewer members have no majority without one of them.
+            Action::PowerCut if self.members().len() < 3 => Vec::new(),
             Action::Remove | Action::RotateKey | Action::CopyDirectory | Action::LateDisk => {
                 self.members()
             }
-            // These commands wait for as long as one of their nodes is off.
-            Action::Convert | Action::Move | Action::RestoreClaim | Action::RestoreNamespace => {
+            // The first four wait for as long as one of their nodes is off, and the others need a
+            // majority after they have stopped a member.
+            Action::Convert
+            | Action::Move
+            | Action::RestoreClaim
+            | Action::RestoreNamespace
+            | Action::PowerCut
+            | Action::Schedule => {
                 self.start_all()?;
                 self.running()
             }
@@ -80,6 +90,7 @@ impl Session<'_> {
                 self.terminate(machine)?;
                 self.attempt_start(step, machine, "up")?
             }
+            Action::PowerCut => self.power_cut(step, machine)?,
             Action::LateDisk => self.late_disk(step, machine)?,
             Action::Remove => self.remove(step, machine)?,
             Action::Join => self.join(step, machine)?,
@@ -88,6 +99,7 @@ impl Session<'_> {
             Action::ReplaceKeys => self.attempt(step, machine, "coracle keys replace --yes")?,
             Action::Save => self.save(step, machine)?,
             Action::SaveToUrl => self.save_to_url(step, machine)?,
+            Action::Schedule => self.schedule(step, machine)?,
             Action::Purge => {
                 for application in &mut self.applications {
                     application.acknowledged = &application.expected | &application.served;
@@ -104,11 +116,47 @@ impl Session<'_> {
 
     /// Writes an application's manifest, and returns the options that name it.
     fn write_manifest(&mut self, storage: Storage, machine: usize) -> String {
-        let application = self.application(storage);
+        let host = self.machines[self.host_of(storage).unwrap_or(machine)].name;
+        let outside = self.outside(storage);
+        let created = match storage {
+            Storage::Bind => fs::create_dir_all(outside.join(host)),
+            Storage::Own => fs::create_dir_all(&outside),
+            _ => Ok(()),
+        };
+        created.expect("a directory is created");
+        let application = &self.applications[storage as usize];
         let file = format!("{storage}-{}.json", application.name);
-        let manifest = application.manifest().to_string();
+        let manifest = application
+            .manifest(&self.shared.images, &outside, host)
+            .to_string();
         fs::write(self.machines[machine].home.join(&file), manifest).expect("a file is written");
         format!("-f {file} -n {storage}")
+    }
+
+    /// Returns the directory that has an application's files of each node, if Coracle has not.
+    fn outside(&self, storage: Storage) -> PathBuf {
+        self.directory.join(storage.to_string())
+    }
+
+    /// Returns the machine with the directory of an application whose rows are outside Coracle.
+    pub(super) fn host_of(&self, storage: Storage) -> Option<usize> {
+        let hosts = self.machines_where(|it| self.outside(storage).join(it.name).exists());
+        hosts.first().copied()
+    }
+
+    /// Deletes such an application with its rows, before the owner gives up their machine.
+    pub(super) fn retire(&mut self, storage: Storage) -> Result {
+        self.application(storage).expected.clear();
+        self.start_all()?;
+        let machine = self.running()[0];
+        for kind in ["namespace", "pv"] {
+            let line = format!("kubectl delete {kind} {storage} --ignore-not-found");
+            self.insist(machine, &line)?;
+        }
+        let line = format!("rm -rf {}", self.outside(storage).display());
+        self.require(machine, &line)?;
+        *self.application(storage) = Application::new(storage);
+        Ok(())
     }
 
     fn create_namespace(&mut self, storage: Storage, machine: usize) -> Result {
@@ -132,6 +180,10 @@ impl Session<'_> {
     fn change_application(&mut self, step: Step, machine: usize) -> Result<Option<Outcome>> {
         let observation = self.observe()?;
         let exists = |application: &Application| match step.action {
+            // As in Kubernetes, a new pod with this volume may start on any machine.
+            _ if application.storage == Storage::Own => false,
+            // The old and the new pod would share the directory.
+            Action::Rename if application.storage == Storage::Bind => false,
             Action::DeleteNamespace => observation.has_namespace(application.storage),
             Action::DeleteClaim => observation.claim(application) != Claim::Missing,
             _ => observation.replicas(application).is_some(),
@@ -178,7 +230,12 @@ impl Session<'_> {
 
     fn change_local_claim(&mut self, step: Step, machine: usize) -> Result<Option<Outcome>> {
         let observation = self.observe()?;
-        let application = self.application(Storage::Local);
+        // A container would need FUSE for a replicated claim.
+        let storage = match (step.action, step.storage) {
+            (Action::Move, Storage::Container) => Storage::Container,
+            _ => Storage::Local,
+        };
+        let application = self.application(storage);
         if observation.claim(application) == Claim::Missing {
             return Ok(None);
         }
@@ -225,6 +282,13 @@ impl Session<'_> {
                 let detail = format!("`{line}` succeeded, but the backup lacks the {claim}");
                 return Err(Kind::FalseSuccess.because(detail));
             }
+        }
+        let rows = self.open_backup(&backup.file)?;
+        // No other application always has a local claim.
+        let lost = &backup.applications[Storage::Container as usize].expected - &rows;
+        if !lost.is_empty() {
+            let detail = format!("`{line}` succeeded, but the backup lacks the rows {lost:?}");
+            return Err(Kind::BadBackup.because(detail));
         }
         self.backup = Some(backup);
         Ok(outcome)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::path::Path;
 
 use serde_json::{Value, json};
 
@@ -14,6 +15,18 @@ pub(super) const IMAGE: &str = "localhost:1/ledger:1";
 const NAMES: [&str; 2] = ["red", "blue"];
 pub(super) const SERVICE: &str = "ledger";
 const FIRST_NODE_PORT: u16 = 31_700;
+
+/// Saves the rows later than a node kills a container that has no data, and well within its grace
+/// period.
+const SLOW_SAVER: &str =
+    "trap 'sleep 5; wget -q -O /dev/null http://127.0.0.1:8080/save; exit' TERM
+    ledger memory & wait";
+
+/// The images of the containers, which the Engine already has.
+pub(super) struct Images {
+    pub(super) ledger: String,
+    pub(super) tally: String,
+}
 
 /// A row is a number that is unique in its sequence.
 pub(super) type Rows = BTreeSet<u32>;
@@ -73,6 +86,9 @@ impl Application {
 
     /// Returns the application as a backup that is saved now must restore it.
     pub(super) fn saved(&self) -> Self {
+        if self.storage.is_outside() {
+            return Self::new(self.storage);
+        }
         let rows = &(&self.expected | &self.served) - &self.unsaved;
         Self {
             name: self.name,
@@ -135,39 +151,88 @@ impl Application {
         Ok(listing)
     }
 
-    pub(super) fn manifest(&self) -> Value {
+    fn containers(&self, images: &Images) -> Vec<Value> {
+        let mut guest = json!({"name": "main", "image": IMAGE, "args": ["file"]});
+        let container = |name: &str, image: &str, script: &str| {
+            // Only root could move or back up the files of another user.
+            let user = json!({"runAsUser": rustix::process::geteuid().as_raw()});
+            json!({"name": name, "image": image, "command": ["sh", "-c", script], "securityContext": user})
+        };
+        match self.storage {
+            Storage::Local | Storage::Replicated => {}
+            Storage::Own => {
+                let node = json!({"fieldRef": {"fieldPath": "spec.nodeName"}});
+                guest["env"] = json!([{"name": "NODE", "valueFrom": node}]);
+            }
+            Storage::Database => guest["args"] = json!(["database"]),
+            Storage::Memory => {
+                guest["args"] = json!(["memory"]);
+                guest["lifecycle"]["preStop"]["httpGet"] = json!({"port": 8080, "path": "/save"});
+            }
+            Storage::Container => {
+                return vec![
+                    container("main", &images.ledger, "trap exit TERM; ledger file & wait"),
+                    container("tally", &images.tally, "trap exit TERM; tally /data & wait"),
+                ];
+            }
+            Storage::Bind => return vec![container("main", &images.ledger, SLOW_SAVER)],
+        }
+        vec![guest]
+    }
+
+    /// Returns the claim that the pod mounts, after the volume if the owner creates that too.
+    fn storage_objects(&self, path: &Path) -> Vec<Value> {
+        let class = match self.storage {
+            Storage::Database | Storage::Bind => return Vec::new(),
+            Storage::Local | Storage::Container => "local",
+            Storage::Replicated | Storage::Memory => "replicated",
+            Storage::Own => "",
+        };
+        let size = json!({"storage": "16Mi"});
+        let claim = json!({
+            "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": self.name},
+            "spec": {"storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": size}},
+        });
+        if self.storage != Storage::Own {
+            return vec![claim];
+        }
+        let volume = json!({
+            "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": self.storage.to_string()},
+            "spec": {"accessModes": ["ReadWriteOnce"], "capacity": size, "hostPath": {"path": path}},
+        });
+        vec![volume, claim]
+    }
+
+    /// Rows outside Coracle are below `outside`, in a directory for each node. A bind mount uses
+    /// that of the node `host`.
+    pub(super) fn manifest(&self, images: &Images, outside: &Path, host: &str) -> Value {
         let name = self.name;
         let labels = json!({"app": name});
-        let mut container = json!({"name": "main", "image": IMAGE, "args": ["file"]});
-        let mut class = Some("replicated");
+        let mut containers = self.containers(images);
+        let mut pod = json!({});
         match self.storage {
-            Storage::Local => class = Some("local"),
-            Storage::Replicated => {}
-            Storage::Database => {
-                container["args"] = json!(["database"]);
-                class = None;
+            Storage::Database => {}
+            Storage::Bind => {
+                let path = outside.join(host);
+                pod["volumes"] = json!([{"name": "data", "hostPath": {"path": path}}]);
+                pod["nodeSelector"] = json!({"kubernetes.io/hostname": host});
             }
-            Storage::Memory => {
-                container["args"] = json!(["memory"]);
-                container["lifecycle"]["preStop"]["httpGet"] =
-                    json!({"port": 8080, "path": "/save"});
+            _ => {
+                pod["volumes"] =
+                    json!([{"name": "data", "persistentVolumeClaim": {"claimName": name}}]);
             }
         }
-        let mut pod = json!({"containers": [container]});
-        let mut items = Vec::new();
-        if let Some(class) = class {
-            pod["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
-            pod["volumes"] =
-                json!([{"name": "data", "persistentVolumeClaim": {"claimName": name}}]);
-            items.push(json!({
-                "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
-                "spec": {
-                    "storageClassName": class,
-                    "accessModes": ["ReadWriteOnce"],
-                    "resources": {"requests": {"storage": "16Mi"}},
-                },
-            }));
+        if self.storage != Storage::Database {
+            for container in &mut containers {
+                container["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+            }
         }
+        if self.storage == Storage::Own {
+            // As on real machines, the same volume leads each node to other files.
+            containers[0]["volumeMounts"][0]["subPathExpr"] = "$(NODE)".into();
+        }
+        pod["containers"] = containers.into();
+        let mut items = self.storage_objects(outside);
         items.push(json!({
             "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
             "spec": {

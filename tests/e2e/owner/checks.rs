@@ -128,8 +128,8 @@ impl Session<'_> {
             return Ok(());
         }
         let claim = match observation.claim(application) {
-            // The next request creates it.
-            Claim::Missing if storage == Storage::Database => Claim::Usable,
+            // The next request creates a database's claim, and a bind mount needs none.
+            Claim::Missing if matches!(storage, Storage::Database | Storage::Bind) => Claim::Usable,
             claim => claim,
         };
         let can_serve = claim == Claim::Usable

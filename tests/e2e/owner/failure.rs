@@ -21,6 +21,8 @@ pub(super) enum Kind {
     FalseHealth,
     /// A command exited with 0, but did not do what it was asked to.
     FalseSuccess,
+    /// A backup that is called complete cannot be restored, or its files are not from one instant.
+    BadBackup,
     /// A member founded a new cluster where it has had data.
     StartedEmpty,
     /// A member does not start, exits without being told to, or panics.
@@ -42,7 +44,9 @@ impl Kind {
         match self {
             Self::LostRows => OUTDATED_READS_MAX,
             Self::NoWayBack | Self::FalseHealth | Self::Stuck => TIMEOUT,
-            Self::FalseSuccess | Self::StartedEmpty | Self::MemberFailed => Duration::ZERO,
+            Self::FalseSuccess | Self::BadBackup | Self::StartedEmpty | Self::MemberFailed => {
+                Duration::ZERO
+            }
         }
     }
 }

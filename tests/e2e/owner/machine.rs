@@ -12,7 +12,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::failure::{Kind, Result};
-use crate::harness::{Address, Http};
+use crate::harness::{Address, DOCKER_HOST, Docker, Http};
 
 /// The port of the API. It is not the default one, on which a real cluster may listen everywhere.
 const PORT: u16 = 16_443;
@@ -90,6 +90,7 @@ struct Client {
 }
 
 pub(super) struct Machine {
+    /// That of its member and node. It is unique, because all sequences share one Engine.
     pub(super) name: &'static str,
     pub(super) home: PathBuf,
     /// The data directory, relative to the home directory.
@@ -102,6 +103,8 @@ pub(super) struct Machine {
     pub(super) was_killed: bool,
     /// The member's process, while it is meant to run.
     pub(super) process: Option<Process>,
+    /// Declared after the process, so that it removes the containers once nothing starts any.
+    docker: Docker,
     program: PathBuf,
     address: Address,
     client: Option<Client>,
@@ -109,11 +112,13 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn new(name: &'static str, parent: &Path, program: &Path) -> Self {
-        let home = parent.join(name);
+    pub(super) fn new(label: &str, parent: &Path, program: &Path) -> Self {
+        let home = parent.join(label);
+        let mut docker = Docker::without_image(DOCKER_HOST);
+        docker.node = docker.node.replace("docker", label);
         fs::create_dir_all(home.join("output")).expect("a directory is created");
         Self {
-            name,
+            name: docker.node.clone().leak(),
             home,
             data_dir: "data".to_owned(),
             is_member: false,
@@ -122,6 +127,7 @@ impl Machine {
 
             was_killed: false,
             process: None,
+            docker,
             program: program.to_owned(),
             address: Address::claim(),
             client: None,
@@ -129,8 +135,10 @@ impl Machine {
         }
     }
 
-    /// Records that the machine no longer belongs to the cluster.
+    /// Records that the machine no longer belongs to the cluster, and removes the containers that
+    /// a killed member has left there.
     pub(super) fn leave(&mut self) {
+        self.docker.clear();
         self.is_member = false;
         self.is_leaving = false;
         self.votes = false;
@@ -165,10 +173,11 @@ impl Machine {
     /// The command line that runs the member. `verb` is `up`, or `join` with its arguments.
     pub(super) fn start_line(&self, verb: &str) -> String {
         format!(
-            "coracle {verb} --data-dir {} --name {} --listen {} --docker off --host-network off",
+            "coracle {verb} --data-dir {} --name {} --listen {} --docker {} --host-network off",
             self.data_dir,
             self.name,
-            self.api_address()
+            self.api_address(),
+            self.docker.socket()
         )
     }
 

@@ -1,7 +1,8 @@
 //! The steps that start, stop, add and remove members, and those on their data directories.
 
 use std::fs;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
@@ -11,6 +12,17 @@ use super::machine::{Machine, Process};
 use super::session::{Backup, OUTSIDE, Session};
 use super::stats::Outcome;
 use super::step::{Step, Storage, choose};
+
+/// How long a machine stays without power. With the default settings, a failover takes half of it.
+const OUTAGE: Duration = Duration::from_secs(25);
+
+/// Returns pod addresses that no neighboring sequence has. A stopped member holds no network in
+/// the Engine, so another cluster could otherwise take its part.
+fn pod_range() -> String {
+    static GIVEN: AtomicU32 = AtomicU32::new(0);
+    let number = std::process::id() + GIVEN.fetch_add(1, Ordering::Relaxed);
+    format!("10.{}.0.0/16", 128 + number % 100)
+}
 
 impl Session<'_> {
     pub(super) fn machines_where(&self, holds: impl Fn(&Machine) -> bool) -> Vec<usize> {
@@ -38,8 +50,9 @@ impl Session<'_> {
     }
 
     pub(super) fn found_cluster(&mut self) -> Result {
-        self.machines[0].is_member = true;
-        self.start_all()?;
+        let process = self.spawn_member(0, &format!("up --pod-range {}", pod_range()));
+        self.adopt(0, process);
+        self.settle()?;
         let file = self.machines[0].home.join("ledger.wasm");
         fs::write(file, &self.shared.guest).expect("the guest is written");
         self.require(0, &format!("coracle image import {IMAGE} ledger.wasm"))?;
@@ -97,7 +110,18 @@ impl Session<'_> {
 
     fn note_kill(&mut self, machine: usize) {
         self.machines[machine].was_killed = true;
-        self.application(Storage::Memory).forget_unsaved();
+        for application in &mut self.applications {
+            application.forget_unsaved();
+        }
+    }
+
+    /// Kills a member and leaves it off. It chooses the one with the step's files, if they are
+    /// outside Coracle.
+    pub(super) fn power_cut(&mut self, step: Step, machine: usize) -> Result<Outcome> {
+        self.kill(self.host_of(step.storage).unwrap_or(machine))?;
+        // The duration is the fault itself. Pods that stay where they are show no condition.
+        std::thread::sleep(OUTAGE);
+        Ok(Outcome::Succeeded)
     }
 
     /// Stops a member as a service manager does, if it is running.
@@ -211,6 +235,11 @@ impl Session<'_> {
 
     /// Removes a member. The owner never confirms the loss of a replicated claim.
     pub(super) fn remove(&mut self, step: Step, machine: usize) -> Result<Outcome> {
+        for storage in Storage::OUTSIDE {
+            if self.host_of(storage) == Some(machine) {
+                self.retire(storage)?;
+            }
+        }
         // Kept files leave the cluster with their node.
         if self
             .applications
@@ -312,7 +341,7 @@ impl Session<'_> {
     /// Goes back to a backup. The owner confirms the destruction of everything else.
     pub(super) fn restore_cluster(&mut self, step: Step, backup: Backup) -> Result<Outcome> {
         for machine in self.machines_where(|it| it.data_path().exists()) {
-            let line = format!("{} --delete-data --yes", self.down_line(machine));
+            let line = format!("{} --delete-data", self.down_line(machine));
             // A stop fails if it cannot commit all changes, and then deletes nothing.
             if !self.run(machine, &line)?.succeeded {
                 self.require(machine, &line)?;
@@ -333,6 +362,11 @@ impl Session<'_> {
         self.applications = backup.applications;
         self.searched.clear();
         self.start(machine);
+        // The backup has their objects, but their files may be on a machine that has left.
+        self.until(|session| session.check_started())?;
+        for storage in Storage::OUTSIDE {
+            self.retire(storage)?;
+        }
         Ok(outcome)
     }
 }

@@ -39,7 +39,7 @@ impl Session<'_> {
 
     fn bring_back(&mut self, storage: Storage) -> Result {
         let wanted = self.application(storage).acknowledged.clone();
-        if storage == Storage::Local {
+        if matches!(storage, Storage::Local | Storage::Container) {
             for machine in self.machines_where(|it| !it.is_member && !it.volumes().is_empty()) {
                 self.join(Step::plain(Action::Join, storage), machine)?;
                 self.settle()?;

@@ -1,14 +1,15 @@
 //! The state of one sequence, and how it runs, interrupts and records commands.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::application::Application;
+use super::application::{Application, Images};
+use super::backups::SCHEDULED;
 use super::failure::{Kind, Result, TIMEOUT};
 use super::machine::{Machine, Process};
 use super::stats::{Outcome, Stats};
@@ -17,9 +18,11 @@ use super::step::{Disturbance, Step, Storage, choose};
 /// The file that has every command of a sequence, with its output.
 pub(super) const TRANSCRIPT: &str = "transcript";
 /// The machines that can be members are the first three.
-const MACHINES: [&str; 4] = ["a", "b", "c", "outside"];
+const MACHINES: [&str; 5] = ["a", "b", "c", "outside", "spare"];
 /// The machine that only ever has a kubeconfig.
 pub(super) const OUTSIDE: usize = 3;
+/// The machine on which the owner tries out backups.
+pub(super) const SPARE: usize = 4;
 /// How long a command may go on after a member was killed, before the owner presses Ctrl-C.
 const PATIENCE_AFTER_KILL: Duration = Duration::from_secs(2);
 /// The limits of the pause between polls. Within them, it grows with the time waited.
@@ -30,6 +33,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 pub(super) struct Shared {
     pub(super) program: PathBuf,
     pub(super) guest: Vec<u8>,
+    pub(super) images: Images,
     pub(super) stats: Stats,
 }
 
@@ -40,7 +44,7 @@ pub(super) struct Backup {
     pub(super) file: String,
     /// The machine whose member made it.
     pub(super) machine: usize,
-    pub(super) applications: [Application; 4],
+    pub(super) applications: [Application; Storage::ALL.len()],
 }
 
 /// A command that has exited.
@@ -51,8 +55,10 @@ pub(super) struct Finished {
 
 pub(super) struct Session<'a> {
     pub(super) shared: &'a Shared,
-    pub(super) machines: [Machine; 4],
-    pub(super) applications: [Application; 4],
+    /// The parent of the home directories.
+    pub(super) directory: PathBuf,
+    pub(super) machines: [Machine; MACHINES.len()],
+    pub(super) applications: [Application; Storage::ALL.len()],
     /// The latest backup.
     pub(super) backup: Option<Backup>,
     /// The files that the owner has already searched for rows, as options of `volume restore`.
@@ -66,8 +72,10 @@ pub(super) struct Session<'a> {
 
 impl<'a> Session<'a> {
     pub(super) fn new(shared: &'a Shared, directory: &Path) -> Self {
+        fs::create_dir(directory.join(SCHEDULED)).expect("a directory is created");
         Self {
             shared,
+            directory: directory.to_owned(),
             machines: MACHINES.map(|name| Machine::new(name, directory, &shared.program)),
             applications: Storage::ALL.map(Application::new),
             backup: None,

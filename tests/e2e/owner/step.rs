@@ -39,6 +39,8 @@ pub(super) enum Action {
     DownEach,
     /// Run `down --all`
     DownAll,
+    /// Cut a member's power, for long enough that the others give it up
+    PowerCut,
     /// Start a stopped member, or else restart one
     Up,
     /// Start a member before its disk is mounted
@@ -59,6 +61,8 @@ pub(super) enum Action {
     Save,
     /// Save a backup to `s3://...` or `user@host:...`
     SaveToUrl,
+    /// Restart a member with a backup schedule
+    Schedule,
     RestoreClaim,
     RestoreNamespace,
     /// Delete every member's data, and restore the backup
@@ -76,7 +80,12 @@ impl Action {
     fn weight(self) -> usize {
         match self {
             Self::Apply | Self::Up | Self::Down | Self::Join | Self::Save | Self::Scale => 4,
-            Self::Purge | Self::ReplaceKeys | Self::SaveToUrl | Self::LateDisk | Self::DownAll => 1,
+            Self::Purge
+            | Self::ReplaceKeys
+            | Self::SaveToUrl
+            | Self::LateDisk
+            | Self::DownAll
+            | Self::PowerCut => 1,
             _ => 2,
         }
     }
@@ -90,10 +99,31 @@ pub(super) enum Storage {
     Database,
     /// In memory, and in a replicated claim once its pod stops.
     Memory,
+    /// In a container's local claim, to which a second container writes all the time.
+    Container,
+    /// In a container's memory, and in a bind mount some seconds after its stop signal.
+    Bind,
+    /// In a `hostPath` PersistentVolume that the owner has created.
+    Own,
 }
 
 impl Storage {
-    pub(super) const ALL: [Self; 4] = [Self::Local, Self::Replicated, Self::Database, Self::Memory];
+    pub(super) const ALL: [Self; 7] = [
+        Self::Local,
+        Self::Replicated,
+        Self::Database,
+        Self::Memory,
+        Self::Container,
+        Self::Bind,
+        Self::Own,
+    ];
+    /// Those whose rows are in a directory of the owner's, on one machine. Coracle neither backs
+    /// them up nor moves them.
+    pub(super) const OUTSIDE: [Self; 2] = [Self::Bind, Self::Own];
+
+    pub(super) fn is_outside(self) -> bool {
+        Self::OUTSIDE.contains(&self)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

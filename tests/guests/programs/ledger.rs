@@ -5,26 +5,34 @@
 //! - `database`: in SQLite.
 //! - `memory`: in memory, until `GET /save` turns this into `file`. Like Redis, it relies on being
 //!   allowed to save when it stops. A row that is only in memory is listed as `ROW unsaved`.
+//!
+//! It also builds for a container, where it has no database.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
+#[cfg(target_family = "wasm")]
 use self::fermyon::spin::sqlite::{Connection, Error, Value};
 
+#[cfg(target_family = "wasm")]
 wit_bindgen::generate!({ path: "../../examples/todo/wit" });
 
 const FILE: &str = "/data/rows";
 
 enum Store {
     File,
+    #[cfg(target_family = "wasm")]
     Database,
-    Memory { unsaved: String },
+    Memory {
+        unsaved: String,
+    },
 }
 
 fn main() -> io::Result<()> {
     let mut store = match std::env::args().next_back().as_deref() {
         Some("file") => Store::File,
+        #[cfg(target_family = "wasm")]
         Some("database") => Store::Database,
         Some("memory") => Store::Memory {
             unsaved: String::new(),
@@ -61,6 +69,7 @@ impl Store {
         };
         match self {
             Self::File => append(&added),
+            #[cfg(target_family = "wasm")]
             Self::Database => insert(&added).map_err(io::Error::other),
             Self::Memory { unsaved } if path == "/save" => {
                 let rows = append(unsaved)?;
@@ -91,6 +100,7 @@ fn append(lines: &str) -> io::Result<String> {
     read()
 }
 
+#[cfg(target_family = "wasm")]
 fn insert(lines: &str) -> Result<String, Error> {
     let database = Connection::open("default")?;
     database.execute("CREATE TABLE IF NOT EXISTS ledger (lines)", &[])?;

@@ -1,0 +1,111 @@
+//! Schedules backups, and opens every backup that is called complete.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::application::Rows;
+use super::failure::{Kind, Result};
+use super::session::{SPARE, Session};
+use super::stats::Outcome;
+use super::step::Step;
+use crate::harness::commits_in;
+
+/// The directory of the scheduled backups, beside the home directories.
+pub(super) const SCHEDULED: &str = "backups";
+/// Several steps fit between two backups, and most sequences rotate some out.
+const SCHEDULE: &str = "--backup-every 15s --backup-keep 3";
+/// Where a member and its clients keep the keys of backups, relative to the home directory.
+const KEYS: &str = ".config/coracle/keys";
+
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).collect()
+}
+
+fn name_of(file: &Path) -> String {
+    let name = file.file_name().expect("a file has a name");
+    name.to_string_lossy().into_owned()
+}
+
+impl Session<'_> {
+    /// Restarts a member with a schedule, and waits for a backup.
+    pub(super) fn schedule(&mut self, step: Step, machine: usize) -> Result<Outcome> {
+        self.terminate(machine)?;
+        let earlier = self.scheduled();
+        let directory = self.directory.join(SCHEDULED);
+        let verb = format!("up --backup-dir {} {SCHEDULE}", directory.display());
+        let outcome = self.attempt_start(step, machine, &verb)?;
+        if outcome == Outcome::Succeeded {
+            self.until(|session| {
+                if session.scheduled().iter().all(|it| earlier.contains(it)) {
+                    return Err(Kind::Stuck.because("the schedule has saved no backup"));
+                }
+                Ok(())
+            })?;
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the names of the scheduled backups, complete or not.
+    fn scheduled(&self) -> Vec<String> {
+        let files = files_in(&self.directory.join(SCHEDULED));
+        let names = files.iter().map(|file| name_of(file));
+        names.filter(|name| name.ends_with(".backup")).collect()
+    }
+
+    /// Opens the scheduled backups that have been called complete since the last call.
+    pub(super) fn open_scheduled_backups(&mut self) -> Result {
+        for name in self.scheduled() {
+            // The link marks the backup as opened, and keeps it from the schedule's rotation.
+            let original = self.directory.join(SCHEDULED).join(&name);
+            if !name.ends_with(".incomplete.backup")
+                && fs::hard_link(original, self.directory.join(&name)).is_ok()
+            {
+                self.open_backup(&format!("../{name}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores a backup on the spare machine without starting it, and checks that the files of
+    /// each local claim come from one instant. Returns the rows in those claims.
+    pub(super) fn open_backup(&mut self, file: &str) -> Result<Rows> {
+        self.copy_backup_keys();
+        let data_dir = format!("opened-{}", self.unique());
+        let line = format!("coracle snapshot restore {file} --data-dir {data_dir}");
+        let restored = self.run(SPARE, &line)?;
+        if !restored.succeeded {
+            let detail = format!("{file} is called complete, but: {}", restored.output);
+            return Err(Kind::BadBackup.because(detail));
+        }
+        let data_dir = self.machines[SPARE].home.join(data_dir);
+        let mut rows = Rows::new();
+        for volume in files_in(&data_dir.join("volumes")) {
+            if let Ok(tally) = fs::read(volume.join("tally"))
+                && let Err(numbers) = commits_in(&[tally])
+            {
+                let detail =
+                    format!("{file} is called complete, but mixes the commits {numbers:?}");
+                return Err(Kind::BadBackup.because(detail));
+            }
+            let text = fs::read_to_string(volume.join("rows")).unwrap_or_default();
+            rows.extend(text.lines().filter_map(|row| row.parse::<u32>().ok()));
+        }
+        fs::remove_dir_all(data_dir).expect("a directory is removed");
+        Ok(rows)
+    }
+
+    /// The owner keeps a copy of every backup key on the spare machine.
+    fn copy_backup_keys(&self) {
+        let spare = self.machines[SPARE].home.join(KEYS);
+        fs::create_dir_all(&spare).expect("a directory is created");
+        for machine in &self.machines[..SPARE] {
+            for key in files_in(&machine.home.join(KEYS)) {
+                let name = name_of(&key);
+                if name.starts_with("backup-") && key.extension().is_some_and(|it| it == "key") {
+                    fs::copy(&key, spare.join(name)).expect("a key is copied");
+                }
+            }
+        }
+    }
+}
