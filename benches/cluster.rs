@@ -11,8 +11,9 @@
 //!
 //! The part volumes-growth needs 25 GiB of disk space, and runs only when it is named.
 //!
-//! The parts wasm-http, wasm-ingress, members-writes and volumes (or volumes-idle, volumes-files,
-//! volumes-costs, volumes-commits) measure a given binary, and run only when they are named.
+//! The parts backup, wasm-http, wasm-ingress, members-writes and volumes (or volumes-idle,
+//! volumes-files, volumes-costs, volumes-commits) measure a given binary, and run only when they
+//! are named.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. The parts compare, compare-guests and dev measure two given
@@ -29,9 +30,9 @@ use std::process::ExitCode;
 use coracle_benches::compare::envtest;
 use coracle_benches::network::tunnel;
 use coracle_benches::{
-    Report, access, calls, client, compare, containers, cpu, definitions, deletions, deployment,
-    dev, jobs, languages, lists, members, mounts, network, plugins, scale, scheduling, start,
-    volumes, wasm, writes,
+    Report, access, backup, calls, client, compare, containers, cpu, definitions, deletions,
+    deployment, dev, jobs, languages, lists, members, mounts, network, plugins, scale, scheduling,
+    start, volumes, wasm, writes,
 };
 
 /// The same allocator as the `coracle` binary.
@@ -153,6 +154,9 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
             |example: &str| wanted("languages") || wanted(&format!("languages-{example}"));
         if !parts.is_empty() {
             languages::measure(&mut report, of_languages).await?;
+        }
+        if is_named("backup") {
+            backup::measure(&mut report).await?;
         }
         if is_named("compare") {
             compare::measure(&mut report).await?;

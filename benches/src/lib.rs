@@ -4,6 +4,7 @@
 //! target. `cluster.rs` runs them.
 
 pub mod access;
+pub mod backup;
 pub mod calls;
 pub mod client;
 pub mod compare;

@@ -133,14 +133,11 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let address = TcpListener::bind((ip, 0))?.local_addr()?;
         let mut up = command(program, dir);
-        up.args(arguments).args([
-            "--docker",
-            "off",
-            "--host-network",
-            "off",
-            "--listen",
-            &address.to_string(),
-        ]);
+        up.args(arguments)
+            .args(["--host-network", "off", "--listen", &address.to_string()]);
+        if !arguments.contains(&"--docker") {
+            up.args(["--docker", "off"]);
+        }
         if !arguments.contains(&"--memory") {
             up.arg("--data-dir").arg(dir.join("data"));
         }
