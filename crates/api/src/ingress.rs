@@ -11,6 +11,7 @@ use std::sync::Arc;
 use coracle_base::{Collect as _, OrderBy as _};
 use serde::Deserialize;
 
+use crate::cluster::ports::ClosedPort;
 use crate::{Object, ObjectKey, Revision, Uid};
 
 /// The `spec.controller` of the IngressClasses that Coracle serves.
@@ -23,7 +24,7 @@ pub const SHARED_HOSTS: &str = "coracle.dev/shared-hosts";
 
 /// What a member's Ingress controller serves now. Its Events cannot tell, because they expire, and
 /// outlive their causes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ControllerState {
     /// The revision of the store that the controller has acted on.
     pub revision: Revision,
@@ -43,7 +44,7 @@ pub struct Listener {
     /// Whether it serves HTTPS.
     pub is_tls: bool,
     /// Why it is not open.
-    pub error: Option<String>,
+    pub error: Option<ClosedPort>,
 }
 
 /// A problem with an Ingress, which is reported as an Event.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use coracle_api::cluster::ports::Listeners;
 use coracle_api::codec::percent;
 use coracle_api::{ObjectKey, Response, Status};
 use coracle_member_handle::lost_containers::LostContainers;
@@ -13,7 +14,7 @@ use coracle_routes::Operation as _;
 use coracle_routes::table::{Explain, ListVerdicts};
 use coracle_routes::types::{ExplainParameters, StatusParameters};
 use coracle_store::View;
-use coracle_why::Verdicts;
+use coracle_why::{Ports, Verdicts, ports_of};
 use serde_json::Value;
 use tower::ServiceExt as _;
 
@@ -49,6 +50,7 @@ pub struct Caller {
 pub struct Observer {
     pub views: watch::Receiver<View>,
     pub lost: watch::Receiver<LostContainers>,
+    pub listeners: watch::Receiver<Listeners>,
 }
 
 /// A successful response.
@@ -224,6 +226,17 @@ impl Observer {
             .is_some_and(|object| lag::predates_restart(view, &self.lost.borrow(), object))
     }
 
+    /// Returns the state of an object's ports on the members' machines.
+    pub(crate) fn ports_of(&self, view: &View, key: &ObjectKey) -> Ports {
+        let listeners = self.listeners.borrow().clone();
+        ports_of(view, &listeners, key)
+    }
+
+    /// Returns whether the ports of a Service or an Ingress are open. Other objects have none.
+    pub fn has_open_ports(&self, view: &View, key: &ObjectKey) -> bool {
+        self.ports_of(view, key) == Ports::Open
+    }
+
     /// Waits until `look` finds something in the member's state. `look` is called at least once.
     pub async fn until<T>(
         &self,
@@ -232,6 +245,7 @@ impl Observer {
     ) -> Result<T, Interrupted> {
         let mut views = self.views.clone();
         let mut lost = self.lost.clone();
+        let mut listeners = self.listeners.clone();
         let found = async {
             loop {
                 // Clone the view, because holding the borrow would block the control loop while
@@ -246,6 +260,7 @@ impl Observer {
                     changed = views.changed() => changed.map_err(|_| Interrupted::Stopped)?,
                     // A node confirms the status of a pod that survived without writing anything.
                     Ok(()) = lost.changed() => {}
+                    Ok(()) = listeners.changed() => {}
                 }
             }
         };

@@ -88,8 +88,9 @@ pub enum Condition {
     /// The object exists.
     Exists,
     /// The object is ready for use. A workload is [rolled out](Self::RolledOut), a Service has a
-    /// ready endpoint, a claim is bound, a CRD is established, a namespace is active, or an
-    /// APIService is available. A pod, node or custom object has the `Ready` condition.
+    /// ready endpoint and its ports are open, a claim is bound, a CRD is established, a namespace
+    /// is active, or an APIService is available. A pod, node or custom object has the `Ready`
+    /// condition.
     Ready,
     /// All pods of a Deployment, StatefulSet, DaemonSet, ReplicaSet or ReplicationController are up
     /// to date and available, and every Service that selects them lists them as endpoints.

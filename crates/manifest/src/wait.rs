@@ -1,5 +1,5 @@
 //! Waits after a manifest's writes until nothing more will happen: every object is ready, deleted
-//! or at rest, or one has failed.
+//! or at rest, or one has failed. Then it waits for the ports of Services and Ingresses.
 //!
 //! The state is read directly, without authorization. The caller has just received each of these
 //! objects, so the result reveals little.
@@ -8,16 +8,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::{JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES};
+use coracle_api::resources::{INGRESSES, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES};
 use coracle_api::typed::{PersistentVolumeClaim, Pod, StorageClass};
 use coracle_api::{ObjectKey, Revision, storage};
 use coracle_store::View;
-use coracle_why::Verdict;
+use coracle_why::{Ports, Verdict};
+use tokio::time::Instant;
 
 use super::caller::{Caller, Interrupted};
-use super::item::{Action, Item};
+use super::item::{Action, Item, Written};
 use super::report::{FAILURES_MAX, Report, one_line};
 use crate::condition::{self, Progress, lag};
+
+/// How long a closed port may take to open before it fails a wait. Members try again every two
+/// seconds, so this covers a port that was freed just before the call.
+const PORT_GRACE: Duration = Duration::from_secs(5);
 
 /// An object that is not ready or gone yet.
 struct PendingObject {
@@ -40,13 +45,14 @@ pub(super) async fn until_settled(
     items: &mut [Item<'_>],
     timeout: Duration,
 ) -> Report {
+    let began = Instant::now();
     let mut open: Vec<PendingObject> = items
         .iter()
         .enumerate()
         .filter_map(|(at, item)| PendingObject::new(at, item))
         .collect();
     let look = |view: &View| has_ended(caller, view, &mut open).then_some(());
-    let outcome = caller.observer.until(timeout, look).await;
+    let mut outcome = caller.observer.until(timeout, look).await;
     let view = caller.view();
     let mut claims = Claims::default();
     let mut unready = 0;
@@ -78,6 +84,14 @@ pub(super) async fn until_settled(
         }
     }
     if unready == 0 {
+        outcome = until_ports_open(caller, items, timeout.saturating_sub(began.elapsed())).await;
+        unready = items
+            .iter()
+            .filter(|it| it.applied.unready.is_some())
+            .count();
+        goal = "ready";
+    }
+    if unready == 0 {
         warn_of_failing_services(caller, items).await;
     }
     let share = format!("{unready} of {} objects", items.len());
@@ -101,8 +115,57 @@ pub(super) async fn until_settled(
     }
 }
 
-/// A Service is ready once it is written, even if its selector or its port leads to no pod. That
-/// fails no wait, because its pods may come with a later manifest, or use an undeclared port.
+/// Waits for the ports of the applied Services and Ingresses, and records the reason on each whose
+/// ports are not open. A port that stays closed ends the wait early, with `Ok`.
+async fn until_ports_open(
+    caller: &Caller,
+    items: &mut [Item<'_>],
+    timeout: Duration,
+) -> Result<(), Interrupted> {
+    let observer = &caller.observer;
+    let began = Instant::now();
+    let published: Vec<&Written> = items.iter().filter_map(published).collect();
+    let are_tried = |view: &View| {
+        let is_tried = |it: &&Written| {
+            view.revision() >= it.revision && observer.ports_of(view, &it.key) != Ports::Untried
+        };
+        published.iter().all(is_tried).then_some(())
+    };
+    let are_open = |view: &View| {
+        let is_open = |it: &&Written| observer.has_open_ports(view, &it.key);
+        published.iter().all(is_open).then_some(())
+    };
+    let mut outcome = observer.until(timeout, are_tried).await;
+    if outcome.is_ok() {
+        let grace = PORT_GRACE.min(timeout.saturating_sub(began.elapsed()));
+        outcome = match observer.until(grace, are_open).await {
+            Ok(()) => return Ok(()),
+            Err(Interrupted::Timeout) => Ok(()),
+            stopped => stopped,
+        };
+    }
+    let view = caller.view();
+    for item in items {
+        let ports = self::published(item).map(|it| observer.ports_of(&view, &it.key));
+        item.applied.unready = match ports {
+            Some(Ports::Closed { cause, .. }) => Some(cause),
+            Some(Ports::Untried) => Some("The member has not tried to open its ports yet.".into()),
+            _ => continue,
+        };
+    }
+    outcome
+}
+
+/// Returns an item's object if it is an applied Service or Ingress.
+fn published<'a>(item: &'a Item<'_>) -> Option<&'a Written> {
+    let written = item.written.as_ref()?;
+    let has_ports = written.key.resource == SERVICES || written.key.resource == INGRESSES;
+    (has_ports && item.action == Action::Apply).then_some(written)
+}
+
+/// A Service is ready once its ports are open, even if its selector or its target port leads to no
+/// pod. That fails no wait, because its pods may come with a later manifest, or use an undeclared
+/// port.
 async fn warn_of_failing_services(caller: &Caller, items: &mut [Item<'_>]) {
     let mut by_namespace = BTreeMap::new();
     for item in items.iter_mut().filter(|item| item.action == Action::Apply) {

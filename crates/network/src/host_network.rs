@@ -37,6 +37,7 @@ use crate::{DataPlane, Range};
 mod check;
 mod host_ports;
 mod netlink;
+mod passed_socket;
 mod policy_rules;
 mod privileged;
 mod queue;

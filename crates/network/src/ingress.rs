@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use coracle_api::cluster::fake_node::is_fake;
+use coracle_api::cluster::ports::ClosedPort;
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::ingress::{ControllerState, Fault, Listener};
@@ -23,13 +23,13 @@ use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep_until};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
 use crate::reporter::Reporter;
-use crate::services::OpenPorts;
+use crate::services::bind::closed_port;
+use crate::services::{OpenPorts, RETRY_AFTER};
 use crate::{DataPlane, ListenPolicy};
 
 mod annotations;
@@ -50,8 +50,6 @@ use routes::Routes;
 
 /// The component that reports the Events.
 const COMPONENT: &str = "ingress-controller";
-/// The delay before retrying a failed bind.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The listening addresses of Ingresses. A protocol without an address is not served.
 #[derive(Clone, Copy, Debug, Default)]
@@ -111,6 +109,10 @@ pub fn serve(
     let shared = Arc::new(Shared {
         proxy,
         routes: RwLock::default(),
+    });
+    // From now on, a wait for an Ingress includes its listener.
+    ports.listeners.send_modify(|listeners| {
+        listeners.ingress.get_or_insert_default();
     });
     let ingress = Ingresses {
         shared,
@@ -207,12 +209,16 @@ impl Ingresses {
         }
         if may_listen {
             let listeners = self.open.values().map(|socket| socket.listener.clone());
-            *self.ports.ingress.lock() = Some(Arc::new(ControllerState {
+            let state = ControllerState {
                 revision: view.revision(),
                 served: ingresses.clone(),
                 faults: faults.clone(),
                 listeners: listeners.collect(),
-            }));
+            };
+            self.ports.listeners.send_modify(|listeners| {
+                listeners.node.clone_from(&self.shared.proxy.plane.node);
+                listeners.ingress = Some(Arc::new(state));
+            });
         }
         if is_leader {
             for fault in faults.difference(&self.reported) {
@@ -252,7 +258,7 @@ impl Ingresses {
                 is_tls,
                 error: None,
             };
-            let closes = match TcpListener::bind(address).await {
+            let closes = match self.ports.binder.tcp(address).await {
                 Ok(bound) => {
                     listener.address = bound.local_addr().unwrap_or(address);
                     let closed = self.shared.proxy.plane.shutdown.child_token();
@@ -266,14 +272,16 @@ impl Ingresses {
                     Some(closed.drop_guard())
                 }
                 Err(error) => {
+                    let attempt = format!("listen for Ingresses on {address}");
+                    let closed = closed_port("FailedToListen", &attempt, address.port(), &error);
                     // Report only the first failure, not every retry.
                     if is_new {
                         tracing::warn!(%address, %error, "Ingresses are not served here");
                         if is_leader {
-                            self.failed(view, ingresses, address, &error).await;
+                            self.failed(view, ingresses, &closed).await;
                         }
                     }
-                    listener.error = Some(error.to_string());
+                    listener.error = Some(closed);
                     None
                 }
             };
@@ -281,25 +289,18 @@ impl Ingresses {
         }
     }
 
-    async fn failed(
-        &mut self,
-        view: &View,
-        ingresses: &[ObjectKey],
-        address: SocketAddr,
-        error: &std::io::Error,
-    ) {
+    async fn failed(&mut self, view: &View, ingresses: &[ObjectKey], closed: &ClosedPort) {
         let node = self.shared.proxy.plane.node.clone();
         for key in ingresses {
             let uid = view
                 .object(key)
                 .and_then(|object| object.metadata().uid.clone());
-            let message =
-                format!("node {node} cannot listen on {address}: {error}; it is tried again");
+            let message = format!("node {node} {}", closed.message);
             let record = EventRecord::new(
                 key,
                 uid.as_ref(),
                 EventType::Warning,
-                "FailedToListen",
+                closed.reason,
                 message,
             );
             self.reporter.report(&record).await;

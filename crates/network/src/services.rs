@@ -7,14 +7,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
+use coracle_api::cluster::ports::{ClosedPort, Listeners, PORT_ALREADY_TAKEN, ServicePorts};
 use coracle_api::events::{EventRecord, EventType};
-use coracle_api::ingress::ControllerState;
 use coracle_api::resources::SERVICES;
 use coracle_base::Collect as _;
+use coracle_os::watch;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::DropGuard;
 
@@ -23,6 +23,9 @@ use crate::reporter::Reporter;
 use crate::reserved::ReservedPorts;
 use crate::{DataPlane, ListenPolicy};
 
+pub(crate) mod bind;
+#[cfg(feature = "daemon")]
+pub mod conditions;
 mod datagrams;
 mod desired;
 mod health;
@@ -35,8 +38,10 @@ pub use datagrams::{Ends, Flows, receive};
 use desired::{HostPort, PortTarget, Purpose};
 pub use socket::Socket;
 
-/// The interval for retrying a failed port and rereading the machine's addresses.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The interval for retrying a failed port. A wait for a Service outlasts it.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// The interval for rereading the machine's addresses.
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the tasks that serve a closed port may take to release its socket.
 const RELEASE_WAIT: Duration = Duration::from_secs(1);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
@@ -54,6 +59,10 @@ pub fn serve(
     opens: ListenPolicy,
     open: Arc<OpenPorts>,
 ) -> BoxFuture<'static, ()> {
+    // From now on, a wait for a Service includes its ports.
+    open.listeners.send_modify(|listeners| {
+        listeners.services.get_or_insert_default();
+    });
     Box::pin(Ports::new(plane, address, opens, open).run())
 }
 
@@ -62,13 +71,20 @@ pub fn serve(
 #[derive(Debug, Default)]
 pub struct OpenPorts {
     services: Mutex<Vec<Weak<Open>>>,
-    pub(crate) ingress: Mutex<Option<Arc<ControllerState>>>,
+    pub(crate) listeners: watch::Sender<Listeners>,
+    pub(crate) binder: bind::Binder,
 }
 
 impl OpenPorts {
-    /// The state of the Ingress controller, or `None` if this process runs none.
-    pub fn ingress(&self) -> Option<Arc<ControllerState>> {
-        self.ingress.lock().clone()
+    /// Follows the state of the listeners.
+    pub fn listeners(&self) -> watch::Receiver<Listeners> {
+        self.listeners.subscribe()
+    }
+
+    /// Lets the helper of the host's network open the ports that this process may not.
+    #[cfg(all(feature = "daemon", target_os = "linux"))]
+    pub fn use_helper(&self, privileged: Arc<crate::host_network::Privileged>) {
+        let _ = self.binder.privileged.set(privileged);
     }
 
     /// The TCP ports that are open for Services now.
@@ -104,8 +120,7 @@ struct Open {
 #[derive(Debug)]
 struct Slot {
     behind: PortTarget,
-    /// `None` while the port cannot be bound.
-    open: Option<Arc<Open>>,
+    open: Result<Arc<Open>, ClosedPort>,
 }
 
 /// Returns how many ports Services may open. Each uses a file descriptor, and most descriptors are
@@ -125,10 +140,8 @@ struct Ports {
     opens: ListenPolicy,
     slots: BTreeMap<HostPort, Slot>,
     open: Arc<OpenPorts>,
-    /// The port conflicts that have already been reported.
-    conflicted: BTreeSet<(HostPort, ObjectKey)>,
-    /// The Services that already got an Event about the port limit.
-    over_limit: BTreeSet<ObjectKey>,
+    /// The result of the last attempt. Its failures have got their Events.
+    tried: Arc<ServicePorts>,
     reporter: Reporter,
 }
 
@@ -146,8 +159,7 @@ impl Ports {
             opens,
             slots: BTreeMap::new(),
             open,
-            conflicted: BTreeSet::new(),
-            over_limit: BTreeSet::new(),
+            tried: Arc::default(),
             reporter,
         }
     }
@@ -166,13 +178,16 @@ impl Ports {
                 self.slots.clear();
             }
             drop(view);
-            let retry = Instant::now() + RETRY_AFTER;
             // A failed bind or a change in the host's addresses does not show up in the view, so
             // poll.
-            let may_change = self
-                .slots
-                .iter()
-                .any(|(host_port, slot)| slot.open.is_none() || host_port.address != self.address);
+            let has_failed = self.slots.values().any(|slot| slot.open.is_err());
+            let may_change = has_failed || self.slots.keys().any(|it| it.address != self.address);
+            let pause = if has_failed {
+                RETRY_AFTER
+            } else {
+                ADDRESS_INTERVAL
+            };
+            let retry = Instant::now() + pause;
             tokio::select! {
                 changed = views.wake_when(move |view| view.last_change(&SERVICES) != seen) => if changed.is_err() { return },
                 () = sleep_until(retry), if may_change => {}
@@ -190,6 +205,8 @@ impl Ports {
             .unwrap_or_default()
             .iter()
             .map(if_addrs::Interface::ip)
+            // Such an address cannot be bound without its interface.
+            .filter(|own| !matches!(own, IpAddr::V6(own) if own.is_unicast_link_local()))
             .collect_set();
         let port_limit = port_limit();
         let desired = desired::desired(
@@ -205,49 +222,62 @@ impl Ports {
         };
         let outdated = self.slots.extract_if(.., is_outdated);
         let closing: BTreeSet<HostPort> = outdated
-            .filter_map(|(host_port, slot)| slot.open.map(|_| host_port))
+            .filter_map(|(host_port, slot)| slot.open.is_ok().then_some(host_port))
             .collect_set();
         let released_by = Instant::now() + RELEASE_WAIT;
         for (host_port, behind) in desired.host_ports {
             let slot = self.slots.get(&host_port);
-            if slot.is_some_and(|slot| slot.open.is_some()) {
+            if slot.is_some_and(|slot| slot.open.is_ok()) {
                 continue;
             }
-            let is_new = slot.is_none();
             let mut opened = self.open(host_port, &behind).await;
             // A port whose target has changed is in use until its old tasks have stopped.
             while opened.is_err() && closing.contains(&host_port) && Instant::now() < released_by {
                 sleep(RELEASE_INTERVAL).await;
                 opened = self.open(host_port, &behind).await;
             }
-            let open = match opened {
-                Ok(open) => Some(open),
-                Err(error) => {
-                    // Report only the first failure, not every retry.
-                    if is_new {
-                        self.failed(view, host_port, &behind, &error).await;
-                    }
-                    None
-                }
-            };
+            let open = opened.map_err(|error| failed(host_port, behind.purpose, &error));
             self.slots.insert(host_port, Slot { behind, open });
         }
-        for service in &desired.over_limit - &self.over_limit {
-            let message = format!(
-                "not all ports are opened: this machine opens at most {port_limit} ports for services"
-            );
-            self.report(view, &service, "TooManyPorts", message).await;
-        }
-        self.over_limit = desired.over_limit;
-        let conflicts = desired.conflicts.into_iter();
-        let before = std::mem::take(&mut self.conflicted);
-        for (host_port, behind, owner) in conflicts {
-            let conflict = (host_port, behind.service.clone());
-            if !before.contains(&conflict) {
-                self.conflict(view, host_port, &behind, owner.as_ref())
-                    .await;
+        let mut closed = BTreeMap::<ObjectKey, Vec<ClosedPort>>::new();
+        let mut add = |service, port| closed.entry(service).or_default().push(port);
+        for slot in self.slots.values() {
+            if let Err(port) = &slot.open {
+                add(slot.behind.service.clone(), port.clone());
             }
-            self.conflicted.insert(conflict);
+        }
+        for service in desired.over_limit {
+            add(service, over_limit(port_limit));
+        }
+        for (host_port, behind, owner) in desired.conflicts {
+            add(
+                behind.service,
+                conflict(host_port, behind.purpose, owner.as_ref()),
+            );
+        }
+        let revision = view.revision();
+        self.publish(view, ServicePorts { revision, closed }).await;
+    }
+
+    /// Publishes the result of an attempt, and writes an Event for each new failure.
+    async fn publish(&mut self, view: &View, tried: ServicePorts) {
+        let before = std::mem::replace(&mut self.tried, Arc::new(tried));
+        self.open.listeners.send_modify(|listeners| {
+            listeners.node.clone_from(&self.plane.node);
+            listeners.services = Some(Arc::clone(&self.tried));
+        });
+        for (service, ports) in &self.tried.closed {
+            let known = before.closed.get(service).map_or(&[][..], Vec::as_slice);
+            let uid = view
+                .object(service)
+                .and_then(|object| object.metadata().uid.as_ref());
+            for port in ports.iter().filter(|port| !known.contains(port)) {
+                let message = port.message.clone();
+                tracing::warn!(%service, "{message}");
+                let record =
+                    EventRecord::new(service, uid, EventType::Warning, port.reason, message);
+                self.reporter.report(&record).await;
+            }
         }
     }
 
@@ -257,7 +287,7 @@ impl Ports {
         let plane = Arc::clone(&self.plane);
         match host_port.protocol {
             Protocol::Udp => {
-                let socket = UdpSocket::bind(address).await?;
+                let socket = self.open.binder.udp(address).await?;
                 coracle_os::task::spawn(datagrams::serve(
                     plane,
                     socket,
@@ -266,7 +296,7 @@ impl Ports {
                 ));
             }
             Protocol::Tcp => {
-                let listener = TcpListener::bind(address).await?;
+                let listener = self.open.binder.tcp(address).await?;
                 if behind.purpose == Purpose::Health {
                     coracle_os::task::spawn(health::serve(
                         plane,
@@ -289,68 +319,47 @@ impl Ports {
             _closes: closed.drop_guard(),
         }))
     }
+}
 
-    /// Reports that a port cannot be bound.
-    async fn failed(
-        &mut self,
-        view: &View,
-        host_port: HostPort,
-        behind: &PortTarget,
-        error: &std::io::Error,
-    ) {
-        let service = &behind.service;
-        let name = behind.purpose.name();
-        tracing::warn!(%service, address = %SocketAddr::new(host_port.address, host_port.port), %error, "cannot open a {name}");
-        let reason = match behind.purpose {
-            Purpose::NodePort => "FailedToOpenNodePort",
-            _ => "FailedToOpenPort",
-        };
-        let message = format!(
-            "cannot open {name} {} on {}: {error}; it is tried again",
-            host_port.port, host_port.address
-        );
-        self.report(view, service, reason, message).await;
+/// Describes a port that cannot be bound.
+fn failed(host_port: HostPort, purpose: Purpose, error: &std::io::Error) -> ClosedPort {
+    let HostPort { address, port, .. } = host_port;
+    let reason = match purpose {
+        Purpose::NodePort => "FailedToOpenNodePort",
+        _ => "FailedToOpenPort",
+    };
+    let attempt = format!("open {} {port} on {address}", purpose.name());
+    bind::closed_port(reason, &attempt, port, error)
+}
+
+/// Describes a port that is reserved or belongs to another Service.
+fn conflict(host_port: HostPort, purpose: Purpose, owner: Option<&ObjectKey>) -> ClosedPort {
+    let HostPort { address, port, .. } = host_port;
+    let (reason, cause) = match owner {
+        Some(owner) => (
+            PORT_ALREADY_TAKEN,
+            format!("service {}/{} has it", owner.namespace, owner.name),
+        ),
+        None => (
+            "PortReserved",
+            "members keep it for SSH, the API or multicast DNS".into(),
+        ),
+    };
+    let name = purpose.name();
+    ClosedPort {
+        reason,
+        message: format!("cannot open {name} {port} on {address}: {cause}; choose another port"),
+        is_in_use: false,
     }
+}
 
-    /// Reports that a port is reserved or belongs to another Service.
-    async fn conflict(
-        &mut self,
-        view: &View,
-        host_port: HostPort,
-        behind: &PortTarget,
-        owner: Option<&ObjectKey>,
-    ) {
-        let (reason, cause) = match owner {
-            Some(owner) => (
-                "PortAlreadyTaken",
-                format!("service {}/{} has it", owner.namespace, owner.name),
-            ),
-            None => (
-                "PortReserved",
-                "members keep it for SSH, the API or multicast DNS; choose another port".into(),
-            ),
-        };
-        let message = format!(
-            "{} {} on {} is not opened: {cause}",
-            behind.purpose.name(),
-            host_port.port,
-            host_port.address
-        );
-        self.report(view, &behind.service, reason, message).await;
-    }
-
-    async fn report(
-        &mut self,
-        view: &View,
-        service: &ObjectKey,
-        reason: &'static str,
-        message: String,
-    ) {
-        let uid = view
-            .object(service)
-            .and_then(|object| object.metadata().uid.clone());
-        let record = EventRecord::new(service, uid.as_ref(), EventType::Warning, reason, message);
-        self.reporter.report(&record).await;
+fn over_limit(port_limit: usize) -> ClosedPort {
+    ClosedPort {
+        reason: "TooManyPorts",
+        message: format!(
+            "cannot open all ports: this machine opens at most {port_limit} ports for services"
+        ),
+        is_in_use: false,
     }
 }
 

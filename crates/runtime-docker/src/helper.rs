@@ -58,7 +58,7 @@ async fn start(options: &HelperOptions) -> Result<ByteStream, DockerError> {
     let container = UtilityContainer {
         cluster: &options.cluster,
         command: Vec::new(),
-        capabilities: &["NET_ADMIN", READ_BINARY],
+        capabilities: &["NET_ADMIN", "NET_BIND_SERVICE", READ_BINARY],
         network: "host",
         address: None,
         mounts: Vec::new(),

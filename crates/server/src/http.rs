@@ -533,6 +533,7 @@ pub fn observer(server: &HttpServer) -> Observer {
     Observer {
         views: server.replica.views.clone(),
         lost: server.api.nodes.lost.subscribe(),
+        listeners: server.open_ports.listeners(),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Explains why an Ingress does not respond on this member: its listener, its rules, or a Service.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use coracle_api::ingress::{Fault, Listener};
 use coracle_api::json::{items, text};
@@ -11,6 +10,7 @@ use coracle_api::{ObjectKey, Revision};
 use serde_json::Value;
 
 use crate::finding::Finding;
+use crate::ports::listener_for;
 use crate::value::{name, namespace, target};
 use crate::{AuthorizedView, Verdict, service};
 
@@ -20,7 +20,13 @@ const HARMLESS: [&str; 2] = ["AnnotationIgnored", "ParametersIgnored"];
 const BACKENDS_MAX: usize = 32;
 
 pub(crate) fn find(view: &AuthorizedView<'_>, ingress: &Value) -> Finding {
-    let Some(state) = &view.ingress else {
+    let key = ObjectKey::new(INGRESSES, namespace(ingress), name(ingress));
+    if let Some(cause) = view.closed_port(&key) {
+        return Finding::failing(cause)
+            .detail("The member keeps trying to open the port.")
+            .advise("To use another port, restart that member with --ingress-http ADDR:PORT or --ingress-https ADDR:PORT. The value `off` closes the listener.");
+    }
+    let Some(state) = &view.listeners.ingress else {
         return served_elsewhere(view, ingress).unwrap_or_else(|| {
             Finding::failing("This member serves no Ingresses.")
                 .advise("Restart it with --ingress-http ADDR:PORT.")
@@ -30,7 +36,6 @@ pub(crate) fn find(view: &AuthorizedView<'_>, ingress: &Value) -> Finding {
         return Finding::waiting("The Ingress controller has not seen the latest change yet.");
     }
 
-    let key = ObjectKey::new(INGRESSES, namespace(ingress), name(ingress));
     let is_harmful = |fault: &&Fault| fault.ingress == key && !HARMLESS.contains(&fault.reason);
     if let Some(fault) = state.faults.iter().find(is_harmful) {
         return of_fault(view, ingress, fault);
@@ -41,14 +46,9 @@ pub(crate) fn find(view: &AuthorizedView<'_>, ingress: &Value) -> Finding {
         });
     }
 
-    let has_tls = !items(&ingress["spec"], "tls").is_empty();
-    let preferred = state.listeners.iter().find(|it| it.is_tls == has_tls);
-    let Some(listener) = preferred.or(state.listeners.first()) else {
+    let Some(listener) = listener_for(state, ingress) else {
         return Finding::unknown("the Ingress controller has no listener");
     };
-    if let Some(error) = &listener.error {
-        return cannot_listen(listener, error);
-    }
     unhealthy_backend(view, ingress).unwrap_or_else(|| serving(ingress, listener))
 }
 
@@ -75,24 +75,6 @@ fn of_fault(view: &AuthorizedView<'_>, ingress: &Value, fault: &Fault) -> Findin
     )
 }
 
-fn cannot_listen(listener: &Listener, error: &str) -> Finding {
-    let address = listener.address;
-    let finding = Finding::failing(format!(
-        "This member cannot listen for Ingresses on {address}: {error}."
-    ));
-    let option = format!("--ingress-{}", scheme(listener));
-    if address.port() >= 1024 {
-        return finding.advise(format!(
-            "Free that address, or restart the member with another {option}."
-        ));
-    }
-    let unprivileged = SocketAddr::new(address.ip(), address.port() + 8000);
-    finding.run(
-        "Restart the member with another port. One below 1024 usually needs root.",
-        format!("coracle down && coracle up -d {option} {unprivileged}"),
-    )
-}
-
 fn unhealthy_backend(view: &AuthorizedView<'_>, ingress: &Value) -> Option<Finding> {
     let spec = &ingress["spec"];
     let names: BTreeSet<&str> = items(spec, "rules")
@@ -107,7 +89,7 @@ fn unhealthy_backend(view: &AuthorizedView<'_>, ingress: &Value) -> Option<Findi
     }
     names.into_iter().take(BACKENDS_MAX).find_map(|name| {
         let finding = match view.object(SERVICES, namespace(ingress), name) {
-            Ok(Some(backend)) => service::find(view, Service(&backend)),
+            Ok(Some(backend)) => service::of_endpoints(view, Service(&backend)),
             Ok(None) => Finding::failing("A Service of the Ingress does not exist."),
             Err(_) => Finding::unknown("you may not read a Service of the Ingress"),
         };

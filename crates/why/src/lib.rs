@@ -21,6 +21,7 @@ mod node;
 mod overload;
 mod overview;
 mod pod;
+mod ports;
 mod service;
 mod survival;
 mod value;
@@ -42,6 +43,8 @@ pub use overview::{
     HealthSummary, Holder, Machine, NodePort, Observations, Overview, Problem, Section,
     UnhealthyObject, VolumeRecord, overview,
 };
+#[doc(hidden)]
+pub use ports::{Ports, ports_of};
 pub use survival::WorkloadRisk;
 #[doc(hidden)]
 pub use survival::risks_of_stop;

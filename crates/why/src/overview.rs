@@ -434,10 +434,8 @@ fn failing(view: &AuthorizedView<'_>, namespace: &str) -> Vec<UnhealthyObject> {
                 .filter(move |object| !is_part(object)),
         )
     });
-    // Another controller may serve an Ingress without reporting it, so `Unknown` is no failure.
     let ingresses = view.list(INGRESSES, namespace).unwrap_or_default();
-    let ingresses = unhealthy(view, ingresses.into_iter().map(AsRef::as_ref))
-        .filter(|examined| examined.finding.verdict == Verdict::Failing);
+    let ingresses = unhealthy(view, ingresses.into_iter().map(AsRef::as_ref));
     let failing = examined
         .filter(|examined| examined.finding.verdict != Verdict::Waiting)
         .chain(ingresses)

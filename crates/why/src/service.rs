@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api::LabelSelector;
-use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, PODS};
+use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, PODS, SERVICES};
 use coracle_api::typed::{
     Container, EndpointSlice, Event, Pod, SERVICE_NAME_LABEL, Service, ServicePort, Workload,
 };
+use coracle_api::{LabelSelector, ObjectKey};
 use serde_json::{Value, json};
 
 use crate::finding::Finding;
@@ -18,6 +18,16 @@ use crate::{AuthorizedView, loopback, pod, workload};
 const SAMPLE_MAX: usize = 16;
 
 pub(crate) fn find(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
+    let metadata = service.metadata();
+    let key = ObjectKey::new(SERVICES, metadata.namespace(), metadata.name());
+    match view.closed_port(&key) {
+        Some(cause) => Finding::failing(cause).detail("The member keeps trying to open the port."),
+        None => of_endpoints(view, service),
+    }
+}
+
+/// Explains a Service for clients that do not use its ports on the machines, such as an Ingress.
+pub(crate) fn of_endpoints(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
     let spec = service.spec();
     if spec.r#type() == "ExternalName" {
         return Finding::healthy(format!(

@@ -2,8 +2,8 @@
 //! explanation, but without logs.
 
 use coracle_api::resources::{
-    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
-    SERVICES, STATEFUL_SETS,
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, INGRESSES, JOBS, NODES, PODS, REPLICA_SETS,
+    REPLICATION_CONTROLLERS, SERVICES, STATEFUL_SETS,
 };
 use coracle_api::typed::{AnyObject, Service};
 use coracle_api::{GroupResource, Object};
@@ -32,8 +32,9 @@ pub(crate) const EXAMINED_MAX: usize = 500;
 /// The objects that are not healthy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Verdicts {
-    /// The nodes, pods, workloads and Services that the caller may list, and whose verdict is not
-    /// `Healthy`. Headless Services and those without a selector are left out.
+    /// The nodes, pods, workloads, Services and Ingresses that the caller may list, and whose
+    /// verdict is not `Healthy`. Headless Services and those without a selector are left out,
+    /// unless a port of theirs is closed. An Ingress is listed only if it is `Failing`.
     pub items: Vec<ObjectVerdict>,
     /// Whether every object was examined. At most 500 of each kind are, besides the healthy pods.
     pub complete: bool,
@@ -62,7 +63,11 @@ pub(crate) struct Examined {
 pub fn verdicts(view: &AuthorizedView<'_>, namespace: &str) -> Verdicts {
     let mut items = Vec::new();
     let mut complete = true;
-    for resource in [NODES, PODS].into_iter().chain(ABOVE_PODS) {
+    for resource in [NODES, PODS]
+        .into_iter()
+        .chain(ABOVE_PODS)
+        .chain([INGRESSES])
+    {
         let namespace = if resource == NODES { "" } else { namespace };
         let is_pod = resource == PODS;
         let mut objects = view.list(resource, namespace).unwrap_or_default();
@@ -84,13 +89,22 @@ pub(crate) fn unhealthy<'a>(
     objects: impl Iterator<Item = &'a Object>,
 ) -> impl Iterator<Item = Examined> {
     objects.take(EXAMINED_MAX).filter_map(move |object| {
-        let is_service = object.key().resource == SERVICES;
+        let key = object.key();
         let object = to_json(object);
-        if is_service && !routes_to_pods(Service(&object)) {
+        if key.resource == SERVICES
+            && !routes_to_pods(Service(&object))
+            && view.closed_port(key).is_none()
+        {
             return None;
         }
         let finding = find(view, &object);
-        (finding.verdict != Verdict::Healthy).then_some(Examined { object, finding })
+        let is_unhealthy = if key.resource == INGRESSES {
+            // Another controller may serve it without reporting that, so `Unknown` is no failure.
+            finding.verdict == Verdict::Failing
+        } else {
+            finding.verdict != Verdict::Healthy
+        };
+        is_unhealthy.then_some(Examined { object, finding })
     })
 }
 

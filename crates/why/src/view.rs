@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use coracle_api::cluster::ports::Listeners;
 use coracle_api::events::incident::{self, is_incident};
-use coracle_api::ingress::ControllerState;
 use coracle_api::resources::{
     EVENTS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, kind_of,
 };
@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use crate::container::{HANDLER_FAILED, SERVER_ERRORS};
 use crate::value::{line, name, namespace};
-use crate::{Lags, Log, Member, Members, Role};
+use crate::{Lags, Log, Member, Members, Ports, Role, ports_of};
 
 /// The maximum number of Events to consider per object, newest first.
 const EVENTS_MAX: usize = 30;
@@ -43,7 +43,7 @@ pub struct AuthorizedView<'a> {
     pub(crate) members: Option<&'a Members>,
     pub(crate) logs: &'a [Log],
     pub(crate) lags: Option<&'a Lags>,
-    pub(crate) ingress: Option<Arc<ControllerState>>,
+    pub(crate) listeners: Listeners,
 }
 
 /// The Events of one namespace, without its incidents.
@@ -87,7 +87,7 @@ impl<'a> AuthorizedView<'a> {
             members,
             logs,
             lags: None,
-            ingress: None,
+            listeners: Listeners::default(),
         }
     }
 
@@ -101,11 +101,19 @@ impl<'a> AuthorizedView<'a> {
         }
     }
 
-    /// Adds the state of the member's Ingress controller, if it runs one.
+    /// Adds the state of the member's listeners for Services and Ingresses.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_ingress(self, ingress: Option<Arc<ControllerState>>) -> Self {
-        Self { ingress, ..self }
+    pub fn with_listeners(self, listeners: Listeners) -> Self {
+        Self { listeners, ..self }
+    }
+
+    /// Returns why a port is closed, for a Service or an Ingress that the caller has read.
+    pub(crate) fn closed_port(&self, key: &ObjectKey) -> Option<String> {
+        match ports_of(self.view, &self.listeners, key) {
+            Ports::Closed { cause, .. } => Some(cause),
+            Ports::Open | Ports::Untried => None,
+        }
     }
 
     fn check(&self, key: &ObjectKey) -> Result<(), Forbidden> {

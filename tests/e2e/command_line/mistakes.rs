@@ -6,10 +6,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::process::Command;
 
+use coracle_api::json::items;
 use serde_json::json;
 
 use crate::harness::{
-    Cluster, CommandOutput, Guest, Options, eventually, finish, http_get, program,
+    Cluster, CommandOutput, Guest, Options, eventually, finish, http_get, machines, program,
 };
 use crate::tests;
 
@@ -20,6 +21,10 @@ tests! {
     a_service_creates_no_cluster_when_its_data_and_keys_are_missing: [],
     run_fails_until_its_host_is_served: [],
     a_wait_warns_of_a_service_that_leads_to_no_pod: [],
+    a_wait_fails_until_a_taken_port_is_free: [],
+    every_member_knows_of_a_port_that_one_of_them_cannot_open: [Members(2)],
+    members_with_one_address_fail_only_if_none_has_the_port: [Members(2)],
+    run_passes_over_the_node_ports_of_other_programs: [],
     run_refuses_the_options_that_an_existing_claim_would_not_get: [],
     run_takes_no_source_file_for_an_image: [],
     an_invalid_value_is_reported_with_its_field_and_line: [],
@@ -188,6 +193,122 @@ fn a_wait_warns_of_a_service_that_leads_to_no_pod() {
     assert_has(&text, "No pod has the labels app=wbe");
     let text = apply("selector: {app: web}, ports: [{port: 80, targetPort: 3000}]");
     assert!(!text.to_lowercase().contains("warning"), "{text}");
+}
+
+const NODE_PORT_SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: web},
+    spec: {type: NodePort, ports: [{port: 80, nodePort: 30080}]}}";
+const INGRESS: &str = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web},
+    spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}}";
+
+/// Applies an object with a wait, and returns the exit code and all that was printed.
+fn apply_and_wait(cluster: &Cluster, object: &str) -> (Option<i32>, String) {
+    cluster.write("web.yaml", &format!("---\n{object}"));
+    let ran = coracle(cluster, "apply -f web.yaml --wait");
+    (ran.code, ran.stdout + &ran.stderr)
+}
+
+#[track_caller]
+fn until_wait_fails(cluster: &Cluster, object: &str, cause: &str) {
+    eventually(&format!("a wait fails with {cause:?}"), || {
+        let (code, text) = apply_and_wait(cluster, object);
+        (code == Some(1) && text.contains(cause))
+            .then_some(())
+            .ok_or(text)
+    });
+}
+
+#[track_caller]
+fn assert_wait_succeeds(cluster: &Cluster, object: &str) {
+    let (code, text) = apply_and_wait(cluster, object);
+    assert_eq!(code, Some(0), "{text}");
+}
+
+fn a_wait_fails_until_a_taken_port_is_free() {
+    let mut cluster = Cluster::not_started();
+    let listen = format!("{}:0", cluster.ip());
+    let ingress = format!("{}:20080", cluster.ip());
+    cluster.start(&["--listen", &listen, "--ingress-http", &ingress]);
+    for (object, port) in [(NODE_PORT_SERVICE, 30_080), (INGRESS, 20_080)] {
+        let taken = TcpListener::bind((cluster.ip(), port)).unwrap();
+        let (code, text) = apply_and_wait(&cluster, object);
+        assert_eq!(code, Some(1), "{text}");
+        assert_has(&text, "another program has that port");
+        assert_has(
+            &coracle(&cluster, "list").ok(),
+            "another program has that port",
+        );
+
+        drop(taken);
+        assert_wait_succeeds(&cluster, object);
+        assert!(TcpListener::bind((cluster.ip(), port)).is_err());
+    }
+}
+
+fn every_member_knows_of_a_port_that_one_of_them_cannot_open() {
+    let first = Cluster::up();
+    let mut second = Cluster::not_started();
+    let ip = second.ip();
+    let _taken = [30_080, 20_080].map(|port| TcpListener::bind((ip, port)).unwrap());
+    let join = format!(
+        "join {} --token {} --name second --listen {ip}:0 --ingress-http {ip}:20080",
+        first.address(),
+        machines::token(&first)
+    );
+    second.run_program(
+        program(second.directory()),
+        &Vec::from_iter(join.split(' ')),
+    );
+    until_wait_fails(
+        &first,
+        NODE_PORT_SERVICE,
+        "Node second cannot open node port 30080",
+    );
+    until_wait_fails(&first, INGRESS, "Node second cannot listen for Ingresses");
+    let status = coracle(&first, "status").needs_attention("Failing");
+    assert_has(&status, "service/web: Node second cannot open");
+    assert_has(&status, "ingress/web: Node second cannot listen");
+
+    coracle(&first, "members remove second --yes").ok();
+    eventually("the condition ends with its member", || {
+        let service = first.get("/api/v1/namespaces/default/services/web");
+        let conditions = items(&service["status"], "conditions");
+        conditions.is_empty().then_some(()).ok_or(service.clone())
+    });
+}
+
+fn members_with_one_address_fail_only_if_none_has_the_port() {
+    let first = Cluster::up();
+    let mut second = Cluster::not_started();
+    let join = format!(
+        "join {} --token {} --name second --listen {}:0",
+        first.address(),
+        machines::token(&first),
+        first.ip()
+    );
+    second.run_program(
+        program(second.directory()),
+        &Vec::from_iter(join.split(' ')),
+    );
+    first.until_ready("node/second");
+    let taken = TcpListener::bind((first.ip(), 30_080)).unwrap();
+    until_wait_fails(&first, NODE_PORT_SERVICE, "another program has that port");
+
+    drop(taken);
+    assert_wait_succeeds(&first, NODE_PORT_SERVICE);
+    assert_wait_succeeds(&second, NODE_PORT_SERVICE);
+}
+
+fn run_passes_over_the_node_ports_of_other_programs() {
+    const RUN: &str = "run coracle.dev/examples/web:v1 --port 3000
+        -e DB_HOST=db -e DB_USER=express -e DB_PASSWORD=correct-horse";
+    let cluster = Cluster::up();
+    let _taken = [30_000, 30_001].map(|port| TcpListener::bind((cluster.ip(), port)).unwrap());
+    coracle(&cluster, RUN).ok();
+    let port = cluster.field("service/web", "/spec/ports/0/nodePort");
+    let address = format!("{}:{port}", cluster.ip());
+    eventually("the program answers", || http_get(&address, "/"));
+    // A second run keeps the port.
+    assert_has(&coracle(&cluster, RUN).ok(), &address);
 }
 
 fn run_refuses_the_options_that_an_existing_claim_would_not_get() {

@@ -7,7 +7,7 @@ use crate::harness::{Cluster, CommandOutput, Docker, Engine, Hosts, eventually, 
 use crate::tests;
 
 tests! {
-    without_root_a_helper_routes_containers_to_services_and_exits_with_its_process: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv"), Program("iptables")],
+    without_root_a_helper_routes_containers_to_services_and_exits_with_its_process: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv"), Program("iptables"), Program("curl")],
     a_node_whose_engine_has_another_network_takes_no_containers_and_says_why: [Docker, OwnDocker, Namespaces, Program("setpriv")],
 }
 
@@ -21,7 +21,7 @@ spec: {terminationGracePeriodSeconds: 1, containers: [
 apiVersion: v1
 kind: Service
 metadata: {name: shop}
-spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
+spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 ---
 apiVersion: v1
 kind: Pod
@@ -30,12 +30,13 @@ spec: {terminationGracePeriodSeconds: 1, containers: [
   {name: main, image: coracle.test/busybox:1, command: [sleep, '100000']}]}
 ";
 
-/// Returns a command for the binary with all of root's capabilities except network administration.
+/// Returns a command for the binary with all of root's capabilities except those for the network.
 fn unprivileged(cluster: &Cluster) -> Command {
     let program = program(cluster.directory());
+    let dropped = "-net_admin,-net_bind_service";
     let mut command = Command::new("setpriv");
     command
-        .args(["--bounding-set", "-net_admin", "--inh-caps", "-net_admin"])
+        .args(["--bounding-set", dropped, "--inh-caps", dropped])
         .arg(program.get_program());
     for (name, value) in program.get_envs() {
         match value {
@@ -102,6 +103,10 @@ fn without_root_a_helper_routes_containers_to_services_and_exits_with_its_proces
         } else {
             Err(ran)
         }
+    });
+    eventually("the helper opens a port that needs root", || {
+        let ran = hosts.exec(0, &["curl", "-sS", "--max-time", "20", "http://127.0.0.1/"]);
+        (ran.stdout == "web\n").then_some(()).ok_or(ran)
     });
     let helpers = || {
         docker

@@ -52,6 +52,10 @@ const EXPLANATION_INTERVAL: Duration = Duration::from_secs(5);
 #[error("the service {0} is not ready")]
 struct NotReady(String);
 
+fn is_load_balancer(object: &Value) -> bool {
+    typed::Service(object).spec().r#type() == "LoadBalancer"
+}
+
 /// Translates a project without a cluster and without looking at its images.
 pub(super) fn check(project: &Project) -> Result<Plan> {
     Ok(Plan::new(project, &offline_target(project.name()))?)
@@ -284,7 +288,20 @@ impl<'a> Stack<'a> {
         let workloads: Vec<_> = manifests.map(unmounted::Workload::of).collect();
         self.remove_leftovers(&existing).await?;
         unmounted::warn(self.connection, &self.namespace, &workloads).await?;
+        if let Some(timeout) = self.wait {
+            self.await_ports(plan, timeout).await?;
+        }
         self.print_addresses(plan).await
+    }
+
+    /// Waits until the published ports are open. Applying the Services again changes nothing.
+    async fn await_ports(&self, plan: &Plan, timeout: Duration) -> Result<()> {
+        for service in plan.objects().filter(|object| is_load_balancer(object)) {
+            self.apply_quietly([service], self.options.clone().wait(timeout))
+                .await
+                .context(NotReady(service_of(service).to_owned()))?;
+        }
+        Ok(())
     }
 
     async fn start_service(&self, existing: &Existing<'_>, service: &Service) -> Result<()> {
@@ -593,10 +610,7 @@ impl<'a> Stack<'a> {
         let shared = super::address::of(self.connection).await.address;
         let shared = shared.map_or_else(String::new, |address| format!("{address} and "));
         let scope = self.connection.namespace_flag(&self.namespace);
-        for service in plan
-            .objects()
-            .filter(|object| typed::Service(object).spec().r#type() == "LoadBalancer")
-        {
+        for service in plan.objects().filter(|object| is_load_balancer(object)) {
             let name = service_of(service);
             let spec = typed::Service(service).spec();
             let clients = if spec.load_balancer_source_ranges().is_empty() {
@@ -614,7 +628,7 @@ impl<'a> Stack<'a> {
                     )
                 {
                     print_line(&format!(
-                        "Service {name}: port {number} is not open here; `kubectl describe service {}{scope}` says why.",
+                        "Service {name}: port {number} is not open here; `coracle why service/{}{scope}` says why.",
                         name_of(service)
                     ));
                 } else {

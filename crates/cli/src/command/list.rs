@@ -48,10 +48,12 @@ pub(crate) async fn run(list: List) -> Result<()> {
                 continue;
             }
             let pod = object.pointer(template).unwrap_or(&Value::Null);
-            let addresses: Vec<String> = items(&services, "items")
+            let mut selecting = items(&services, "items")
                 .iter()
                 .filter(|service| service["metadata"]["namespace"] == metadata["namespace"])
-                .filter(|service| selects(service, pod))
+                .filter(|service| selects(service, pod));
+            let addresses: Vec<String> = selecting
+                .clone()
                 .flat_map(outside_ports)
                 .map(|port| format!("{host}:{port}"))
                 .collect();
@@ -59,7 +61,13 @@ pub(crate) async fn run(list: List) -> Result<()> {
             let images: Vec<String> = containers.map(|one| text(&one["image"])).collect();
             let name = format!("{}/{}", kind.to_lowercase(), text(&metadata["name"]));
             let found = verdicts.iter().find(|found| metadata["uid"] == found.uid);
+            let has_failing_address = |service: &Value| {
+                let mut found = verdicts.iter().filter(|it| it.verdict == Verdict::Failing);
+                outside_ports(service).next().is_some()
+                    && found.any(|it| service["metadata"]["uid"] == it.uid)
+            };
             let verdict = match found {
+                None if kind != "Job" && selecting.any(has_failing_address) => ", unreachable",
                 None => "",
                 Some(found) if found.verdict == Verdict::Waiting => ", waiting",
                 Some(found) => {
@@ -82,16 +90,21 @@ pub(crate) async fn run(list: List) -> Result<()> {
             ]);
         }
     }
-    // A workload can be healthy while its Service does not reach it.
-    for service in items(&services, "items") {
-        let metadata = &service["metadata"];
+    // A workload can be healthy while its Service or Ingress does not reach it. The list is of use
+    // to somebody who may not read Ingresses.
+    let ingresses = connection.get(&collection("Ingress", namespace)?).await;
+    let ingresses = ingresses.unwrap_or_default();
+    let services = items(&services, "items").iter().map(|it| ("service", it));
+    let ingresses = items(&ingresses, "items").iter().map(|it| ("ingress", it));
+    for (kind, object) in services.chain(ingresses) {
+        let metadata = &object["metadata"];
         if let Some(found) = verdicts.iter().find(|found| metadata["uid"] == found.uid)
             && found.verdict != Verdict::Waiting
             && !causes.iter().any(|cause| cause.ends_with(&found.cause))
         {
             let name = text(&metadata["name"]);
             let scope = connection.namespace_flag(&text(&metadata["namespace"]));
-            causes.push(format!("service/{name}{scope}: {}", found.cause));
+            causes.push(format!("{kind}/{name}{scope}: {}", found.cause));
         }
     }
     if rows.len() > 1 {

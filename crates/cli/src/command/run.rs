@@ -5,6 +5,7 @@ pub(super) mod images;
 mod job;
 mod objects;
 mod one_off;
+mod ports;
 mod volumes;
 pub(super) mod workload;
 
@@ -109,6 +110,9 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
     let kind = "Deployment";
     let deployment = super::unmounted::Workload { kind, name };
     super::unmounted::warn(&connection, &namespace, &[deployment]).await?;
+    if let Some(cause) = workload.closed_port(&connection).await? {
+        bail!("{name} is running, but its port is not open; fix that, or: {removal}\n{cause}");
+    }
     workload
         .print_addresses(&connection, connection.host())
         .await?;

@@ -266,7 +266,9 @@ impl Cluster {
             let is_outdated = progress == Progress::Met
                 && condition.depends_on_containers()
                 && caller.observer.predates_restart(view, &key);
-            (progress != Progress::Pending && !is_outdated).then_some(progress)
+            let lacks_port = matches!(condition, Condition::Ready)
+                && !caller.observer.has_open_ports(view, &key);
+            (progress != Progress::Pending && !is_outdated && !lacks_port).then_some(progress)
         };
         let goal = if matches!(condition, Condition::Exists) {
             "there".into()

@@ -31,6 +31,10 @@ pub(super) async fn start(
     } else {
         ListenPolicy::WhileLeading
     };
+    #[cfg(target_os = "linux")]
+    process
+        .open_ports
+        .use_helper(Arc::clone(&process.privileged));
     if let Some(address) = settings.node_ports() {
         member.spawn(
             "the Service listeners",
@@ -46,8 +50,9 @@ pub(super) async fn start(
         http: settings.ingress_http,
         https: settings.ingress_https,
     };
+    let has_ingress = options.http.is_some() || options.https.is_some();
     // An Ingress needs the keys of its TLS hosts, which a worker must not have.
-    if (options.http.is_some() || options.https.is_some()) && !member.api.replica.is_worker {
+    if has_ingress && !member.api.replica.is_worker {
         let tls = IngressTls {
             provider: tls::server_provider(),
             default: tls::self_signed(DEFAULT_HOST)?,
@@ -58,6 +63,12 @@ pub(super) async fn start(
             "the Ingress listeners",
             serving.map_err(|error| Error::tls(&error))?,
         );
+    }
+    // A worker is not trusted to say that a Service fails.
+    if (has_ingress || settings.node_ports().is_some()) && !member.api.replica.is_worker {
+        let recording =
+            services::conditions::record(Arc::clone(&plane), opens, &process.open_ports);
+        member.spawn("the conditions of closed ports", recording);
     }
     #[cfg(target_os = "linux")]
     if settings.host_network {

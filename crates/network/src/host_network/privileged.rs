@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -32,8 +33,9 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use super::check::Probe;
 use super::queue::Queue;
 use super::tracking::Tracking;
-use super::{Condition, lock, tools};
+use super::{Condition, lock, passed_socket, tools};
 use crate::Range;
+use crate::dialer::Protocol;
 
 /// How long a helper may take to send its first message, and to exit.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -83,6 +85,13 @@ pub(super) enum HostCommand {
     /// Connect to this loopback port, and relay the queue's packets and verdicts over it. The reply
     /// is the connection's source address.
     RelayQueue(u16),
+    /// Bind a port, and send the socket to the abstract Unix socket `receiver`. The reply is empty,
+    /// or the number of the error with which the bind has failed.
+    Bind {
+        address: SocketAddr,
+        protocol: Protocol,
+        receiver: String,
+    },
     /// Run a probe within this time. It is for the helper on a node's bridge.
     Probe(Probe, Duration),
 }
@@ -112,6 +121,17 @@ impl Executor {
                 .tracking(|it| it.translate(own, to, client))
                 .map(nothing),
             HostCommand::AddQueueRules => tools::add_queue_rules().await.map(nothing),
+            HostCommand::Bind {
+                address,
+                protocol,
+                receiver,
+            } => match passed_socket::bind(address, protocol).await {
+                Ok(socket) => passed_socket::send(&socket, &receiver).map(nothing),
+                Err(error) => error
+                    .raw_os_error()
+                    .map(|code| code.to_string())
+                    .ok_or(error),
+            },
             HostCommand::Probe(probe, limit) => probe.run(limit).await,
             HostCommand::RelayQueue(port) => {
                 let queue = Queue::bind()?;
@@ -275,6 +295,31 @@ impl Privileged {
             .map(|helper| helper.commands.clone())
             .ok_or_else(gone)?;
         ask(&commands, command).await
+    }
+
+    /// Lets the helper bind a port. Returns `None` if no helper is running.
+    pub(crate) async fn bind(
+        &self,
+        address: SocketAddr,
+        protocol: Protocol,
+    ) -> Option<io::Result<OwnedFd>> {
+        let commands = self.helper.lock().await.as_ref()?.commands.clone();
+        if commands.is_closed() {
+            return None;
+        }
+        let binding = async {
+            let receiver = passed_socket::Receiver::open(address.port())?;
+            let command = HostCommand::Bind {
+                address,
+                protocol,
+                receiver: receiver.name.clone(),
+            };
+            match ask(&commands, command).await?.parse() {
+                Ok(code) => Err(io::Error::from_raw_os_error(code)),
+                Err(_) => receiver.take(),
+            }
+        };
+        Some(binding.await)
     }
 
     /// The original destination of a redirected datagram.
@@ -493,6 +538,7 @@ impl Changes {
             HostCommand::List
             | HostCommand::OriginalDestination { .. }
             | HostCommand::Translate { .. }
+            | HostCommand::Bind { .. }
             | HostCommand::Probe(..)
             | HostCommand::RelayQueue(_) => {}
         }

@@ -174,8 +174,8 @@ impl<'a> Caller<'a> {
         let may = |key: &ObjectKey| path_of(key).is_some_and(|path| self.check(&path).is_ok());
         let now = self.server.replica.now().wall;
         let view = AuthorizedView::new(&self.view, now, &may, members, logs);
-        let ingress = self.server.open_ports.ingress();
-        with_view(&view.with_lags(&self.lags).with_ingress(ingress))
+        let listeners = self.server.open_ports.listeners().borrow().clone();
+        with_view(&view.with_lags(&self.lags).with_listeners(listeners))
     }
 
     /// Asks the copies of replicated volumes for their lag, if the caller may.

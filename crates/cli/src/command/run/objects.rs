@@ -95,7 +95,7 @@ impl Workload<'_> {
             .unwrap_or(1)
     }
 
-    fn service(&self) -> Value {
+    pub(super) fn service(&self) -> Value {
         // Target the port by name, so that old pods keep serving while a new port rolls out.
         let mut port = json!({"port": self.port, "targetPort": "main"});
         if let Some(node_port) = self.node_port

@@ -8,7 +8,7 @@ use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
 use coracle_api::json::{items, text};
 use coracle_api::name::dns_1035_label;
-use coracle_api::typed::Pod;
+use coracle_api::typed::{Pod, Service};
 use coracle_api::well_known::{BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
 use coracle_why::{Explanation, Verdict};
 use serde_json::Value;
@@ -338,6 +338,11 @@ impl<'a> Workload<'a> {
         identity
             .delete_kinds(connection, &unwanted, ApplyOptions::new())
             .await?;
+        let old_port = Service(existing.get("Service")).spec().ports().next();
+        // Clients may know the port that the Service has had.
+        if old_port.is_none_or(|port| port.node_port() == 0) && self.node_port.is_none() {
+            self.avoid_taken_ports(connection).await?;
+        }
         identity.note_claims(connection, &existing, &self.claim_mounts(&existing));
         if self.options.replicas.is_none() && existing.get("Deployment")["spec"]["replicas"] == 0 {
             note(
