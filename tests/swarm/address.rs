@@ -55,6 +55,45 @@ fn a_holder_that_withdraws_is_replaced_at_once() {
 }
 
 #[test]
+fn the_address_moves_to_the_member_with_the_fewest_closed_ports_and_stays_there() {
+    with_each_holder(|c, holder| {
+        let mut others = c.member_ids();
+        others.retain(|id| *id != holder);
+        c.set_closed_ports(holder, 2);
+        c.set_closed_ports(others[0], 1);
+        c.run_until_within(secs(25), |c| c.address_holder() == Some(others[1]));
+        c.set_closed_ports(holder, 0);
+        c.run_for(mins(1));
+        assert_eq!(c.address_holder(), Some(others[1]));
+    });
+}
+
+#[test]
+fn a_port_that_fails_on_one_member_after_the_other_does_not_move_the_address() {
+    with_each_holder(|c, holder| {
+        c.set_closed_ports(holder, 1);
+        c.run_for(secs(2));
+        for member in c.member_ids() {
+            c.set_closed_ports(member, 1);
+        }
+        c.run_for(mins(1));
+        assert_eq!(c.totals().of(Class::AddressLeases), 1);
+    });
+}
+
+#[test]
+fn an_outranked_holder_takes_the_address_back_if_no_successor_does() {
+    with_each_holder(|c, holder| {
+        c.set_closed_ports(holder, 1);
+        c.run_until_within(secs(15), |c| c.address_holder().is_none());
+        for other in c.member_ids().into_iter().filter(|id| *id != holder) {
+            c.set_address_candidate(other, false);
+        }
+        c.run_until_within(secs(5), |c| c.address_holder() == Some(holder));
+    });
+}
+
+#[test]
 fn a_gap_of_three_seconds_does_not_move_the_address() {
     with_each_holder(|c, holder| {
         c.cut(holder, All);

@@ -450,6 +450,7 @@ impl ControlPlane {
                 }
             }
             Input::CanHoldAddress(can) => self.address.set_candidate(now.mono, can),
+            Input::ClosedPorts(count) => self.address.set_closed_ports(now.mono, count),
             Input::ClockJumped => {
                 self.address.clock_jumped();
                 if let Some(leader) = &mut self.leader {

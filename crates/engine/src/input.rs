@@ -64,6 +64,9 @@ pub enum Input {
     /// Whether this member can hold the shared address. Before it sends `false`, the driver removes
     /// the address from its interface. See [`crate::ControlPlane::address_lease`].
     CanHoldAddress(bool),
+    /// How many ports of Services and Ingresses this member has failed to open. The shared address
+    /// moves to a candidate with fewer.
+    ClosedPorts(u32),
     /// Everything up to this batch is durable.
     Persisted(PersistId),
     /// How much of the log's reserve is left, from 0 to 100 percent. Below 100 the disk is full:

@@ -15,6 +15,7 @@ use coracle_engine::membership::known_networks::KnownNetworks;
 use coracle_member_handle::replica::Replica;
 use coracle_network::Range;
 use coracle_network::exposure::{Exposure, LocalNetwork};
+use coracle_network::services::OpenPorts;
 use futures_util::future::BoxFuture;
 use if_addrs::{IfAddr, Interface};
 use parking_lot::Mutex;
@@ -47,6 +48,7 @@ pub struct Lan {
     network: Arc<Network>,
     replica: Arc<Replica>,
     exposure: Arc<Exposure>,
+    ports: Arc<OpenPorts>,
     directory: DataDirectory,
     listening: SocketAddr,
     name: String,
@@ -66,6 +68,7 @@ impl Lan {
         network: Arc<Network>,
         replica: Arc<Replica>,
         exposure: Arc<Exposure>,
+        ports: Arc<OpenPorts>,
         directory: DataDirectory,
         listening: SocketAddr,
         name: String,
@@ -75,6 +78,7 @@ impl Lan {
             network,
             replica,
             exposure,
+            ports,
             directory,
             listening,
             name,

@@ -152,6 +152,11 @@ impl TestCluster {
         self.world.set_address_candidate(member, can_hold);
     }
 
+    /// Tells a running member how many ports it has failed to open. After a start, that is none.
+    pub fn set_closed_ports(&mut self, member: MemberId, count: u32) {
+        self.world.set_closed_ports(member, count);
+    }
+
     /// The machine that has the shared address on its interface.
     pub fn address_holder(&self) -> Option<MemberId> {
         self.world.address_holders().pop()

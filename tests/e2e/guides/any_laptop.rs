@@ -21,13 +21,14 @@ tests! {
     the_address_reaches_a_local_service_on_another_machine: [Namespaces, Program("curl"), Members(3)],
     a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted: [Namespaces, Program("curl"), Members(3)],
     ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them: [Namespaces, Program("curl"), Members(3)],
+    the_address_leaves_a_machine_with_another_web_server: [Namespaces, Program("curl"), Members(3)],
     a_host_port_is_closed_in_a_cafe: [Namespaces, Docker, OwnDocker, Program("curl"), Members(3)],
     the_name_leads_to_a_live_member: [Namespaces, Program("avahi-daemon"), Program("curl"), Members(3)],
     each_workload_survives_each_laptop_as_the_status_predicts: [Namespaces, Program("tc"), Program("curl"), WasmTargets, Members(3)],
 }
 
 /// The others need Avahi, Engines or minutes, so they run only if the first argument names this module.
-pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(5).0;
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(6).0;
 
 const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
 const ADDRESS: &str = "192.168.1.50";
@@ -360,6 +361,24 @@ impl Drop for Avahi {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+fn the_address_leaves_a_machine_with_another_web_server() {
+    let machines = Machines::with_address();
+    let only_holder = || match machines.holders()[..] {
+        [holder] => Ok(holder),
+        ref holders => Err(holders.to_vec()),
+    };
+    let first = eventually("a member has the address", only_holder);
+    let _other = machines.hosts.inside(first, || {
+        std::net::TcpListener::bind(("0.0.0.0", WEB)).unwrap()
+    });
+    machines.homes[0].write("web.yaml", &manifest("web", WEB));
+    machines.run(0, "coracle apply -f web.yaml").ok();
+    eventually("another member has the address", || {
+        only_holder().and_then(|holder| (holder != first).then_some(()).ok_or(vec![holder]))
+    });
+    eventually("the Service answers", || machines.visit(ADDRESS, WEB));
 }
 
 fn the_name_leads_to_a_live_member() {

@@ -10,6 +10,9 @@
 //! 4. The leader frees a record that has stayed challenged for longer than any lease lasts, unless
 //!    the holder keeps up again. A holder that has removed the address from its interface frees
 //!    the record at once.
+//! 5. Clients of a port that the holder could not open reach nothing, or another program. So a
+//!    candidate with fewer closed ports marks the record as outranked, which ends its renewals, and
+//!    takes it once any lease has expired.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -37,6 +40,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const CHALLENGE_AFTER: Duration = Duration::from_secs(1);
 /// How long a member waits before it repeats a write that has had no effect.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How long the numbers of closed ports must have stood before they move the address. A port that
+/// fails everywhere does not fail everywhere at the same instant.
+const OUTRANK_AFTER: Duration = Duration::from_secs(5);
+/// How long a member with closed ports leaves a free or an expired record to the others.
+const YIELD_FOR: Duration = Duration::from_secs(1);
 
 /// The permission to have the shared address on an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +63,9 @@ struct Holder {
     /// be on its way then, so the old record must not give it another lease.
     candidacy: u32,
     is_challenged: bool,
+    /// How many ports of Services and Ingresses the member has failed to open.
+    closed_ports: u32,
+    is_outranked: bool,
 }
 
 impl Holder {
@@ -93,6 +104,8 @@ pub(crate) struct SharedAddress {
     /// The record as this member would write it.
     own: Holder,
     is_candidate: bool,
+    /// When this member's candidacy or its number of closed ports last changed.
+    own_changed: Instant,
     started: Instant,
     address: Option<Ipv4Addr>,
     settings_revision: Revision,
@@ -119,8 +132,11 @@ impl SharedAddress {
                 member,
                 candidacy: nonce,
                 is_challenged: false,
+                closed_ports: 0,
+                is_outranked: false,
             },
             is_candidate: false,
+            own_changed: now,
             started: now,
             address: None,
             settings_revision: Revision(0),
@@ -146,11 +162,21 @@ impl SharedAddress {
     }
 
     pub(crate) fn set_candidate(&mut self, now: Instant, is_candidate: bool) {
+        if self.is_candidate != is_candidate {
+            self.own_changed = now;
+        }
         self.is_candidate = is_candidate;
         self.next_check = now;
         if !is_candidate {
             self.lease = None;
             self.own.candidacy = self.own.candidacy.wrapping_add(1);
+        }
+    }
+
+    pub(crate) fn set_closed_ports(&mut self, now: Instant, count: u32) {
+        if self.own.closed_ports != count {
+            self.own.closed_ports = count;
+            self.own_changed = now;
         }
     }
 
@@ -194,10 +220,20 @@ impl SharedAddress {
         let status = status();
         let leads = status.leader? == self.own.member;
         let wanted = match self.holder {
-            Some(holder) if holder.member != self.own.member && leads => {
-                self.supervise(now, holder, &status)
+            Some(holder) if holder.member != self.own.member => {
+                // The leader goes on supervising while it waits to displace the holder. After a
+                // gap, a single check would count as a long silence.
+                let supervised = if leads {
+                    self.supervise(now, holder, &status)
+                } else {
+                    Some(holder)
+                };
+                match supervised {
+                    Some(holder) if self.outranks(now, holder) => Some(self.displace(now, holder)),
+                    unchanged => unchanged,
+                }
             }
-            Some(holder) if holder.member != self.own.member => Some(holder),
+            own_or_free if self.is_candidate && self.yields(now) => own_or_free,
             _ if self.is_candidate => Some(self.own),
             // A killed process of this member may have left the address on the interface.
             own if now < self.started + EXPIRY => own,
@@ -242,6 +278,39 @@ impl SharedAddress {
         self.read = Read::Began(now);
         self.next_read = now + RENEW_INTERVAL;
         Some(Action::Read)
+    }
+
+    /// Whether this member should take the address from another one that is alive.
+    fn outranks(&self, now: Instant, holder: Holder) -> bool {
+        let is_settled = now >= self.own_changed + OUTRANK_AFTER
+            && (holder.is_outranked || now >= self.record_seen + OUTRANK_AFTER);
+        self.is_candidate
+            && !holder.is_challenged
+            && self.own.closed_ports < holder.closed_ports
+            && is_settled
+    }
+
+    /// Returns what this member makes of a record that it outranks.
+    fn displace(&self, now: Instant, holder: Holder) -> Holder {
+        // No read has granted a lease since the mark was committed, which was before this member
+        // saw it.
+        if holder.is_outranked && now >= self.record_seen + EXPIRY {
+            return self.own;
+        }
+        Holder {
+            is_outranked: true,
+            ..holder
+        }
+    }
+
+    /// Whether this member leaves a free record, or its own outranked one, to the others for now.
+    fn yields(&self, now: Instant) -> bool {
+        let available = match self.holder {
+            None => self.record_seen,
+            Some(holder) if holder.is_outranked => self.record_seen + EXPIRY,
+            Some(_) => return false,
+        };
+        self.own.closed_ports > 0 && now < available + YIELD_FOR
     }
 
     /// Returns what the leader makes of another member's record.

@@ -116,6 +116,7 @@ fn start_lan(process: &Process, member: &mut Member) {
             Arc::clone(network),
             Arc::clone(&member.api.replica),
             Arc::clone(&member.api.data_plane.exposure),
+            Arc::clone(&process.open_ports),
             directory.clone(),
             listening,
             host_name(&process.short_name()),

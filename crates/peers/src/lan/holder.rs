@@ -1,11 +1,13 @@
 //! Keeps the shared address on this machine's interface while the member has its lease.
 //! [`coracle_engine::membership::shared_address`] decides which member that is.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use coracle_api::cluster::settings::SETTINGS;
+use coracle_api::resources::INGRESSES;
 use coracle_engine::Input;
 use coracle_engine::membership::shared_address::holder;
 use coracle_network::exposure::{Assignment, Holding, shared_address};
@@ -134,12 +136,46 @@ impl Lan {
         }
         *self.obstacle.lock() = None;
         let control_loop = &self.replica.control_loop;
+        let closed = self.closed_ports();
+        control_loop.send(Input::ClosedPorts(closed)).await;
         control_loop.send(Input::CanHoldAddress(true)).await;
-        let ended = self.follow_leases(&assignment).await;
+        let ended = tokio::select! {
+            ended = self.follow_leases(&assignment) => ended,
+            never = self.report_closed_ports(closed) => match never {},
+        };
         control_loop.send(Input::CanHoldAddress(false)).await;
         // The reply comes after that input, so the next candidacy cannot see a lease of this one.
         self.replica.status().await;
         ended
+    }
+
+    /// Tells the control loop whenever the number of closed ports changes.
+    async fn report_closed_ports(&self, mut reported: u32) -> Infallible {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let closed = self.closed_ports();
+            if std::mem::replace(&mut reported, closed) != closed {
+                let input = Input::ClosedPorts(closed);
+                self.replica.control_loop.send(input).await;
+            }
+        }
+    }
+
+    /// Counts the Services and the Ingress listeners that clients would not reach on this machine.
+    fn closed_ports(&self) -> u32 {
+        /// One for HTTP, and one for HTTPS.
+        const INGRESS_LISTENERS: usize = 2;
+
+        let listeners = self.ports.listeners().borrow().clone();
+        let services = listeners.services.map_or(0, |tried| tried.closed.len());
+        // A listener that is switched off serves no client either.
+        let ingress = if self.replica.view().count(&INGRESSES, None) == 0 {
+            0
+        } else {
+            let all = listeners.ingress.iter().flat_map(|state| &state.listeners);
+            INGRESS_LISTENERS.saturating_sub(all.filter(|it| it.error.is_none()).count())
+        };
+        u32::try_from(services + ingress).unwrap_or(u32::MAX)
     }
 
     async fn follow_leases(&self, assignment: &Assignment) -> Result<(), Obstacle> {

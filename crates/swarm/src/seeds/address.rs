@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::Run;
 
-/// After each fault, one in this many members cannot hold the address.
+/// After each fault, one in this many members cannot hold the address, and as many have a closed
+/// port.
 const WITHDRAWAL_ODDS: u64 = 8;
 /// How long a healed cluster may take to give the address to its only candidate.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
@@ -21,8 +22,9 @@ impl Run<'_> {
             return;
         }
         for member in self.c.running_members() {
-            let can_hold = self.rng.below(WITHDRAWAL_ODDS) != 0;
-            self.c.set_address_candidate(member, can_hold);
+            let draw = self.rng.below(WITHDRAWAL_ODDS);
+            self.c.set_address_candidate(member, draw != 0);
+            self.c.set_closed_ports(member, u32::from(draw == 1));
         }
     }
 

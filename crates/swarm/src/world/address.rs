@@ -24,6 +24,10 @@ impl World {
         self.send_input(self.index_of(member), Input::CanHoldAddress(can_hold));
     }
 
+    pub(crate) fn set_closed_ports(&mut self, member: MemberId, count: u32) {
+        self.send_input(self.index_of(member), Input::ClosedPorts(count));
+    }
+
     /// Makes a member's interface follow its lease. The address outlasts a crash and a pause.
     pub(super) fn follow_address_lease(&mut self, m: usize, had_lease: bool) {
         let Some(lease) = self.members[m]
