@@ -90,6 +90,9 @@ pub struct MemberReport {
     /// The local networks of a member on another machine.
     #[serde(default)]
     pub lan: Option<lan::LanReport>,
+    /// The members that it reaches without a relay. `None` if all members are in one process.
+    #[serde(default)]
+    pub neighbors: Option<Vec<MemberId>>,
 }
 
 impl Peers {
@@ -203,6 +206,7 @@ impl Peers {
             version: env!("CARGO_PKG_VERSION").into(),
             wall: None,
             lan: None,
+            neighbors: self.network.get().map(|network| network.neighbors()),
         })
     }
 

@@ -210,10 +210,17 @@ impl Network {
         Err(failure)
     }
 
-    /// Returns the next few relay candidates: members that this one reaches without a relay.
+    /// Returns the members that this one reaches without a relay.
+    pub fn neighbors(&self) -> Vec<MemberId> {
+        let mut members = self.reached();
+        members.retain(|member| !matches!(self.paths.to(*member), Path::Relay(_)));
+        members
+    }
+
+    /// Returns the next few relay candidates.
     fn relays(&self, to: MemberId) -> impl Iterator<Item = Path> + use<> {
-        let mut relays = self.reached();
-        relays.retain(|relay| *relay != to && !matches!(self.paths.to(*relay), Path::Relay(_)));
+        let mut relays = self.neighbors();
+        relays.retain(|relay| *relay != to);
         let first = self
             .paths
             .next_relay

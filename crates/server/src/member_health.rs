@@ -11,10 +11,11 @@ use coracle_credentials::tls::ServerCertificate;
 use coracle_engine::settings;
 use coracle_engine::{MemberRecord, Wants, small_members};
 use coracle_peers::MemberReport;
+use coracle_peers::lan::LanReport;
 use coracle_raft::MemberId;
 use coracle_runtime::budget::{Report, Unit};
 use coracle_volume_driver::has_reported_shutdown;
-use coracle_why::{Certificate, Machine, Member, Members, Role};
+use coracle_why::{Certificate, Links, Machine, Member, Members, Role};
 use parking_lot::Mutex;
 
 use crate::api_server::ApiServer;
@@ -33,6 +34,13 @@ pub struct Origin {
     pub certificate: OnceLock<Arc<ServerCertificate>>,
     /// Set while the key file would not decrypt the data at the next start.
     pub key_file_warning: Arc<Mutex<Option<String>>>,
+}
+
+/// What a probe has learned about a member.
+struct Probed {
+    member: Member,
+    lan: Option<LanReport>,
+    neighbors: Option<Vec<MemberId>>,
 }
 
 impl ApiServer {
@@ -175,6 +183,7 @@ impl HttpServer {
             } else {
                 report.as_ref().and_then(|report| report.lan)
             };
+            let neighbors = report.as_ref().and_then(|report| report.neighbors.clone());
             let member = match report {
                 Some(MemberReport { version, wall, .. }) => {
                     let offset =
@@ -193,12 +202,26 @@ impl HttpServer {
                     ..member
                 },
             };
-            (member, lan)
+            Probed {
+                member,
+                lan,
+                neighbors,
+            }
         });
         let probed = futures_util::future::join_all(probes).await;
-        let (items, reports): (Vec<_>, Vec<_>) = probed.into_iter().unzip();
+        let mut links = Links::default();
+        for Probed {
+            member, neighbors, ..
+        } in &probed
+        {
+            if let Some(neighbors) = neighbors {
+                links.add(member.id, neighbors.iter().map(|id| id.0));
+            }
+        }
+        let reports: Vec<_> = probed.iter().map(|probed| probed.lan).collect();
+        let items: Vec<_> = probed.into_iter().map(|probed| probed.member).collect();
         let warnings = self.api.lan_warnings(&items, &reports);
-        let mut members = Members::new(own, items);
+        let mut members = Members::with_links(own, items, links);
         members.warnings.extend(warnings);
         // The summary says that pods keep running, but their clients would lose them.
         if let Some(address) = self.replica.view().settings().shared_address()

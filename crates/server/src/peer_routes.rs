@@ -92,6 +92,7 @@ async fn answer(
                 version: env!("CARGO_PKG_VERSION").into(),
                 wall,
                 lan: server.api.lan_report(),
+                neighbors: Some(network.neighbors()),
             }))
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),

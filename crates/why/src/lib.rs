@@ -35,6 +35,8 @@ pub use copies::Lags;
 pub use crash::{has_go_panic, last_error, words_before_trap};
 pub use explanation::{Advice, Explanation, KINDS, Log, TimelineEntry, Verdict, explain};
 pub use incidents::Incident;
+#[doc(hidden)]
+pub use members::Links;
 pub use members::{Member, Members, Role};
 #[doc(hidden)]
 pub use node::{container_failure, fuse_failure};

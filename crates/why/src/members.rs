@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::value::pluralize;
 
+mod links;
+
+pub use links::Links;
+
 /// The clock skew, in seconds, that triggers a warning. Tokens tolerate one minute.
 const CLOCK_SKEW_MIN: u64 = 30;
 
@@ -79,13 +83,21 @@ pub struct Members {
     pub warnings: Vec<String>,
     /// The members, ordered by ID.
     pub items: Vec<Member>,
+    #[serde(skip)]
+    links: Links,
 }
 
 impl Members {
     /// Derives the leader, summary and warnings from a list of members. A leader without a majority
     /// is reported as a follower.
     #[doc(hidden)]
-    pub fn new(own: u64, mut items: Vec<Member>) -> Self {
+    pub fn new(own: u64, items: Vec<Member>) -> Self {
+        Self::with_links(own, items, Links::default())
+    }
+
+    /// Like [`Self::new`], for members that may not all reach each other without a relay.
+    #[doc(hidden)]
+    pub fn with_links(own: u64, mut items: Vec<Member>, links: Links) -> Self {
         let voters = items.iter().filter(|member| member.votes).count();
         let is_reachable = |member: &&Member| member.role != Role::Unreachable;
         let voting: Vec<&str> = items
@@ -95,7 +107,7 @@ impl Members {
             .map(|member| &*member.name)
             .collect();
         let needed = voters / 2 + 1;
-        let spare = voting.len().checked_sub(needed);
+        let spare = links.spare_voters(&items);
         let summary = match spare {
             _ if items.len() == 1 => {
                 "The cluster has one member, so it stops if that member fails.".into()
@@ -112,10 +124,16 @@ impl Members {
                     pluralize(needed - voting.len(), "more voter")
                 )
             }
-            Some(0) => format!(
-                "If {} fails, the other pods keep running, but nothing can be changed.",
-                voting.join(" or ")
-            ),
+            Some(0) => {
+                let voters = items.iter().filter(is_reachable).filter(|it| it.votes);
+                let vital = voters.filter(|it| !links.has_majority_without(&items, &[it.id]));
+                let names: Vec<&str> = vital.map(|member| &*member.name).collect();
+                format!(
+                    "If {} fails, the other pods keep running, but nothing can be changed.{}",
+                    names.join(" or "),
+                    links.advice(&items).unwrap_or_default()
+                )
+            }
             Some(spare) => format!(
                 "The cluster survives the loss of {}.",
                 pluralize(spare, "voter")
@@ -143,6 +161,7 @@ impl Members {
             summary,
             warnings,
             items,
+            links,
         }
     }
 
@@ -164,19 +183,15 @@ impl Members {
 
     /// Whether the observer would still reach a majority without the member of this name.
     pub(crate) fn has_majority_without(&self, name: &str) -> bool {
-        let votes = self.items.iter().any(|it| it.name == name && it.votes);
-        self.spare_voters().is_some_and(|spare| spare > 0 || !votes)
+        let named = self.items.iter().find(|member| member.name == name);
+        let lost = Vec::from_iter(named.map(|member| member.id));
+        self.links.has_majority_without(&self.items, &lost)
     }
 
     /// How many more voters may fail, or `None` without a majority.
     #[doc(hidden)]
     pub fn spare_voters(&self) -> Option<usize> {
-        let voters = self.items.iter().filter(|member| member.votes);
-        let present = voters
-            .clone()
-            .filter(|member| member.role != Role::Unreachable)
-            .count();
-        present.checked_sub(voters.count() / 2 + 1)
+        self.links.spare_voters(&self.items)
     }
 
     /// Replaces this list with a newer one, and returns one line for each change.
@@ -371,6 +386,44 @@ mod tests {
         let changes = known.update(Members::new(1, items));
         assert_eq!(changes[0], "Member kitchen was shut down.");
         assert_eq!(known.warnings, [""; 0]);
+    }
+
+    #[test]
+    fn voters_that_reach_each_other_only_through_one_member_do_not_survive_it() {
+        let with_neighbors = |neighbors: &[&[u64]]| {
+            let mut items = members(3, &[Leader, Follower, Follower]).items;
+            items.push(Member {
+                id: 4,
+                name: "shed".into(),
+                role: Role::Worker,
+                votes: false,
+                ..items[0].clone()
+            });
+            let mut links = Links::default();
+            for (id, neighbors) in (1..).zip(neighbors) {
+                links.add(id, neighbors.iter().copied());
+            }
+            Members::with_links(1, items, links)
+        };
+        let star = with_neighbors(&[&[2, 3, 4], &[1], &[1], &[1]]);
+        assert_eq!(
+            star.summary,
+            "If desk fails, the other pods keep running, but nothing can be changed. \
+             laptop and kitchen reach each other only through another member: \
+             let one of them accept TCP connections on its port."
+        );
+        assert!(star.has_majority() && star.has_majority_without("laptop"));
+        assert!(!star.has_majority_without("desk"));
+
+        // One of two members can dial the other, or both can dial the worker.
+        let dialing: &[&[u64]] = &[&[2, 3], &[1, 3], &[1], &[1]];
+        let relayed: &[&[u64]] = &[&[2, 3], &[1, 4], &[1, 4], &[]];
+        for neighbors in [dialing, relayed] {
+            let summary = with_neighbors(neighbors).summary;
+            assert_eq!(summary, "The cluster survives the loss of 1 voter.");
+        }
+        let around_worker = with_neighbors(&[&[4], &[4], &[4], &[]]);
+        assert!(!around_worker.has_majority_without("shed"));
     }
 
     #[test]

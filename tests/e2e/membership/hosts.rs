@@ -737,6 +737,18 @@ fn machines_behind_nat_and_a_firewall_are_full_members() {
             )
             .ok();
     }
+    for host in 0..3 {
+        eventually("the status does not promise to survive the relay", || {
+            let ran = machines
+                .hosts
+                .run_on(host, &machines.members[host], &["status"]);
+            let says_so = ran.stdout.contains("If host-0 fails, ")
+                && ran
+                    .stdout
+                    .contains("host-1 and host-2 reach each other only through");
+            says_so.then_some(()).ok_or(ran)
+        });
+    }
     machines.members[0].signal("INT");
     eventually("the status names the address that has no path", || {
         let ran = machines.hosts.run_on(1, &machines.members[1], &["status"]);

@@ -1,0 +1,86 @@
+//! Decides which voters could form a majority. It is not enough that they run: two members behind
+//! firewalls reach each other only while a third one relays.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Member, Role};
+
+/// The connections between members that need no relay.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Links {
+    /// A member that has not reported its neighbors is assumed to reach everybody.
+    neighbors: BTreeMap<u64, BTreeSet<u64>>,
+}
+
+impl Links {
+    /// Records the members that a member reaches without a relay.
+    pub fn add(&mut self, member: u64, neighbors: impl IntoIterator<Item = u64>) {
+        self.neighbors.entry(member).or_default().extend(neighbors);
+    }
+
+    /// One report is enough, because a member calls back the one that it has dialed.
+    fn are_neighbors(&self, one: &Member, other: &Member) -> bool {
+        let lists = |from: &Member, to: &Member| {
+            let known = self.neighbors.get(&from.id);
+            known.is_none_or(|neighbors| neighbors.contains(&to.id))
+        };
+        one.id == other.id || lists(one, other) || lists(other, one)
+    }
+
+    /// Whether some voter would reach a majority without the `lost` members. A path has at most one
+    /// relay, which may be any member.
+    pub(super) fn has_majority_without(&self, members: &[Member], lost: &[u64]) -> bool {
+        let left = || present(members).filter(|member| !lost.contains(&member.id));
+        let voters = || left().filter(|member| member.votes);
+        let have_path = |one: &Member, other: &Member| {
+            self.are_neighbors(one, other)
+                || left().any(|it| self.are_neighbors(one, it) && self.are_neighbors(it, other))
+        };
+        let needed = majority(members);
+        voters().any(|leader| voters().filter(|it| have_path(leader, it)).count() >= needed)
+    }
+
+    /// How many more voters may fail, or `None` if the observer reaches no majority.
+    pub(super) fn spare_voters(&self, members: &[Member]) -> Option<usize> {
+        let by_count = spare_by_count(members)?;
+        let survived = (1..=by_count).take_while(|more| self.survives(members, &[], *more));
+        Some(survived.count())
+    }
+
+    /// Whether a majority is left without `lost` and any `more` voters. A cluster has few voters, so
+    /// this tries every choice.
+    fn survives(&self, members: &[Member], lost: &[u64], more: usize) -> bool {
+        if more == 0 {
+            return self.has_majority_without(members, lost);
+        }
+        let mut choices = present(members).filter(|it| it.votes && Some(&it.id) > lost.last());
+        choices.all(|next| self.survives(members, &[lost, &[next.id]].concat(), more - 1))
+    }
+
+    /// Returns a sentence, with a space before it, if a missing link is why no voter can be spared.
+    pub(super) fn advice(&self, members: &[Member]) -> Option<String> {
+        spare_by_count(members).filter(|spare| *spare > 0)?;
+        let voters = || present(members).filter(|member| member.votes);
+        voters().find_map(|one| {
+            let other = voters().find(|other| !self.are_neighbors(one, other))?;
+            Some(format!(
+                " {} and {} reach each other only through another member: \
+                 let one of them accept TCP connections on its port.",
+                one.name, other.name
+            ))
+        })
+    }
+}
+
+fn present(members: &[Member]) -> impl Iterator<Item = &Member> {
+    members.iter().filter(|it| it.role != Role::Unreachable)
+}
+
+fn majority(members: &[Member]) -> usize {
+    members.iter().filter(|member| member.votes).count() / 2 + 1
+}
+
+fn spare_by_count(members: &[Member]) -> Option<usize> {
+    let voting = present(members).filter(|member| member.votes).count();
+    voting.checked_sub(majority(members))
+}
