@@ -1,11 +1,18 @@
 //! Explains why a node is not running pods.
 
+use std::collections::BTreeSet;
+
 use coracle_api::phrases::CONTAINERS_FAIL;
-use coracle_api::typed::Node;
+use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
+use coracle_api::storage::{self, FEATURE_REPLICATED_VOLUMES};
+use coracle_api::typed::{Node, PersistentVolume, Pod};
 use coracle_api::well_known::{
     CONTAINER_RUNTIME_UNHEALTHY, FUSE_CONDITION, HOST_NETWORK_CONDITION,
 };
-use coracle_base::Timestamp;
+use coracle_api::workload::pod::{is_declared, is_terminal};
+use coracle_api::{Object, ObjectKey};
+use coracle_base::{Collect as _, Timestamp};
+use coracle_volume::ReplicatedVolume;
 
 use crate::finding::Finding;
 use crate::value::{HasMessage, line, shell_safe};
@@ -82,6 +89,29 @@ pub fn fuse_failure(node: Node<'_>) -> Option<String> {
     let fuse = condition(FUSE_CONDITION);
     let runs_containers = condition(CONTAINER_RUNTIME_UNHEALTHY).status() == "False";
     (runs_containers && fuse.status() == "False").then(|| on_node(node, fuse.message()))
+}
+
+/// Whether any container has a replicated claim. Its pod fails over only to a node with FUSE.
+fn is_fuse_in_use(view: &AuthorizedView<'_>) -> bool {
+    let is_replicated =
+        |volume: &Object| ReplicatedVolume::of(PersistentVolume(&volume.value(None))).is_some();
+    let volumes = view.list(PERSISTENT_VOLUMES, "").unwrap_or_default();
+    let claims: BTreeSet<ObjectKey> = volumes
+        .into_iter()
+        .filter(|volume| is_replicated(volume))
+        .filter_map(|volume| storage::claim_of(volume))
+        .collect_set();
+    let pods = view.list(PODS, "").unwrap_or_default();
+    pods.into_iter()
+        .filter(|pod| !is_terminal(pod.attribute("status.phase")))
+        .filter(|pod| storage::claims_of(pod).any(|claim| claims.contains(&claim)))
+        .any(|pod| has_run_containers(Pod(&pod.value(None))))
+}
+
+/// Whether Docker Engine has started any of a pod's containers.
+pub(crate) fn has_run_containers(pod: Pod<'_>) -> bool {
+    let mut statuses = pod.status().init_and_main_statuses();
+    statuses.any(|status| status.container_id().starts_with("docker://"))
 }
 
 fn on_node(node: Node<'_>, message: &str) -> String {
@@ -168,6 +198,13 @@ pub(crate) fn find(view: &AuthorizedView<'_>, node: Node<'_>) -> Finding {
             "Uncordon it.",
             format!("kubectl uncordon {}", shell_safe(name)),
         );
+    }
+    if let Some(cause) = fuse_failure(node)
+        && is_declared(node.json(), FEATURE_REPLICATED_VOLUMES)
+        && is_fuse_in_use(view)
+    {
+        return machine_problem(cause)
+            .detail("Until then, containers with a replicated claim cannot fail over to it.");
     }
     let mut finding = Finding::healthy(format!("Node {name} is ready."));
     // A machine without Docker Engine is still a healthy node.

@@ -413,10 +413,9 @@ fn blocked_by_machine(
             .iter()
             .any(|event| Event(event).message_or_reason().contains(phrase))
     };
-    let mut statuses = pod.status().init_and_main_statuses();
     let needs_containers = reasons.contains(&format!("{}{CONTAINER_HANDLER}", scheduling::RUNTIME))
         || is_reported(phrases::CONTAINERS_FAIL)
-        || statuses.any(|status| status.container_id().starts_with("docker://"));
+        || node::has_run_containers(pod);
     let needs_fuse = reasons.contains(scheduling::FUSE) || is_reported(phrases::NEEDS_FUSE);
     if !needs_containers && !needs_fuse {
         return None;

@@ -7,7 +7,8 @@ use coracle_why::{Overview, Role, Verdict};
 use serde_json::json;
 
 use super::{
-    apply_and_settle, assert_fails, builder, fetch_json, object, pod, why, why_pod, with_guests,
+    CLAIM, apply_and_settle, assert_fails, builder, fetch_json, object, pod, why, why_pod,
+    with_guests,
 };
 
 #[tokio::test(start_paused = true)]
@@ -94,4 +95,39 @@ async fn a_container_that_ended_with_its_node_is_starting_unless_it_never_restar
         let found = why(&cluster, "pod").await;
         assert_eq!(found.verdict, verdict, "{found:#?}");
     }
+}
+
+/// The test plays the node's agent, and the runtime of the pod.
+#[tokio::test(start_paused = true)]
+async fn a_node_without_fuse_fails_once_a_container_has_a_replicated_claim() {
+    let cluster = with_guests().start().await.unwrap();
+    let report = async |path: &str, status| {
+        let report = Request::new(Method::Patch, path, UserInfo::admin("admin"))
+            .content_type("application/merge-patch+json")
+            .json(json!({ "status": status }));
+        assert!(cluster.request(report).await.is_success());
+    };
+    let claim = format!("spec: {{storageClassName: replicated, {CLAIM}}}");
+    let volumes = "volumes: [{name: data, persistentVolumeClaim: {claimName: web}}]";
+    let user = pod("image: 'idle:1'", volumes);
+    apply_and_settle(&cluster, &(object("PersistentVolumeClaim", &claim) + &user)).await;
+    cluster.apply(&object("Node", "spec: {}")).await.unwrap();
+    let conditions = json!([
+        {"type": "Ready", "status": "True"},
+        {"type": "ContainerRuntimeUnhealthy", "status": "False"},
+        {"type": "coracle.dev/Fuse", "status": "False", "message": "run `sudo modprobe fuse`"},
+    ]);
+    let node = json!({"conditions": conditions, "declaredFeatures": ["CoracleReplicatedVolumes"]});
+    report("/api/v1/nodes/web/status", node).await;
+    assert_eq!(why(&cluster, "node").await.verdict, Verdict::Healthy);
+
+    let container = json!({"containerStatuses": [{"name": "c", "containerID": "docker://1"}]});
+    report("/api/v1/namespaces/default/pods/web/status", container).await;
+    let status: Overview = fetch_json(&cluster, None, "status").await.unwrap();
+    let nodes = status.nodes.unwrap();
+    assert!(nodes.needs_attention, "{nodes:#?}");
+    assert_eq!(
+        nodes.unhealthy[0].cause,
+        "On node web, run `sudo modprobe fuse`."
+    );
 }
