@@ -63,3 +63,5 @@ pub(crate) fn connect(
 
 /// The port of DNS.
 pub(crate) const PORT: u16 = 53;
+/// The UDP port of multicast DNS, by which clients find the cluster and members find each other.
+pub const MULTICAST_PORT: u16 = 5353;

@@ -7,11 +7,10 @@ use coracle_store::View;
 
 use crate::DataPlane;
 use crate::dialer::Protocol;
+use crate::dns::MULTICAST_PORT;
 
 /// The TCP port of SSH.
 const SSH: u16 = 22;
-/// The UDP port of multicast DNS, by which members find each other after a move.
-const MULTICAST_DNS: u16 = 5353;
 
 /// The reserved ports, from the addresses at which the members listen.
 #[derive(Debug, Default)]
@@ -35,7 +34,7 @@ impl ReservedPorts {
     pub(crate) fn has(&self, port: u16, protocol: Protocol) -> bool {
         match protocol {
             Protocol::Tcp => port == SSH || self.members.iter().any(|member| member.port() == port),
-            Protocol::Udp => port == MULTICAST_DNS,
+            Protocol::Udp => port == MULTICAST_PORT,
         }
     }
 

@@ -8,6 +8,7 @@ mod name;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_disk::DataDirectory;
@@ -40,6 +41,8 @@ pub struct LanReport {
     pub obstacle: Option<Obstacle>,
     /// An unknown network, in which the member has closed its ports.
     pub closed: Option<Range>,
+    /// Whether the member should answer to the cluster's name, but another program has the port.
+    pub is_name_blocked: bool,
 }
 
 /// A member's part in its local networks.
@@ -58,6 +61,7 @@ pub struct Lan {
     /// The known networks that the machine was in at the last check, if the member has peers.
     open: Mutex<Vec<LocalNetwork>>,
     obstacle: Mutex<Option<Obstacle>>,
+    is_name_blocked: AtomicBool,
     /// Canceled when an orderly stop begins.
     leaving: CancellationToken,
 }
@@ -85,6 +89,7 @@ impl Lan {
             stay: Mutex::default(),
             open: Mutex::default(),
             obstacle: Mutex::default(),
+            is_name_blocked: AtomicBool::new(false),
             leaving: CancellationToken::new(),
         };
         lan.close_unknown_networks();
@@ -117,6 +122,7 @@ impl Lan {
         LanReport {
             obstacle: *self.obstacle.lock(),
             closed: self.exposure.closed.borrow().first().map(|it| it.range),
+            is_name_blocked: self.is_name_blocked.load(Ordering::Relaxed),
         }
     }
 

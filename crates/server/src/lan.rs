@@ -8,6 +8,7 @@ use coracle_api::well_known::HOST_NETWORK_CONDITION;
 use coracle_api::{ObjectKey, Status};
 use coracle_engine::membership::shared_address::holder;
 use coracle_engine::{ClusterRecord, Published as _};
+use coracle_network::dns::MULTICAST_PORT;
 use coracle_peers::lan::{LanReport, Obstacle};
 use coracle_routes::types::{ClusterAddress, TrustedNetworks};
 use coracle_why::{Member, Role};
@@ -74,7 +75,8 @@ impl ApiServer {
         self.peers.lan.get().map(|lan| lan.report())
     }
 
-    /// Warns of closed ports, and of a shared address that no second member could take over.
+    /// Warns of closed ports, of a name that nobody answers to, and of a shared address that no
+    /// second member could take over.
     pub(crate) fn lan_warnings(
         &self,
         members: &[Member],
@@ -95,6 +97,12 @@ impl ApiServer {
                 warnings.push(format!(
                     "{name} is in the unknown network {range}, so it has closed the cluster's ports there{exception}. \
                      To open them, run on {name}: coracle members trust-network"
+                ));
+            }
+            if report.is_name_blocked {
+                warnings.push(format!(
+                    "{name} cannot answer to the cluster's name under .local, because UDP port {MULTICAST_PORT} is taken there. \
+                     Stop the program that has it, or give `--dns` another port."
                 ));
             }
             match address.zip(report.obstacle) {

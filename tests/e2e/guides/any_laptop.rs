@@ -24,6 +24,7 @@ tests! {
     the_address_leaves_a_machine_with_another_web_server: [Namespaces, Program("curl"), Members(3)],
     a_host_port_is_closed_in_a_cafe: [Namespaces, Docker, OwnDocker, Program("curl"), Members(3)],
     the_name_leads_to_a_live_member: [Namespaces, Program("avahi-daemon"), Program("curl"), Members(3)],
+    the_name_works_beside_the_dns_server_and_after_a_move_to_a_bridge: [Namespaces, Program("avahi-daemon"), Members(2)],
     each_workload_survives_each_laptop_as_the_status_predicts: [Namespaces, Program("tc"), Program("curl"), WasmTargets, Members(3)],
 }
 
@@ -274,7 +275,7 @@ fn a_restored_cluster_gets_the_address_and_the_name_only_when_its_owner_says_so(
     let join = format!("coracle join -d 192.168.1.10:6443 --token {token}");
     machines.run(1, &join).ok();
     let status = machines.run(0, "coracle status").stdout;
-    let has_name = |word: &str| word.ends_with(".local");
+    let has_name = |word: &str| word.rsplit_once('.').is_some_and(|(_, top)| top == "local");
     assert!(!status.split_whitespace().any(has_name), "{status}");
     assert!(!status.contains(ADDRESS), "{status}");
 
@@ -406,6 +407,42 @@ fn the_name_leads_to_a_live_member() {
         )
         .ok();
     avahi.until_resolves(name, &[ADDRESS]);
+}
+
+fn the_name_works_beside_the_dns_server_and_after_a_move_to_a_bridge() {
+    const DESK: &str = "192.168.1.10";
+    let machines = Machines::new();
+    let taken = machines
+        .hosts
+        .inside(0, || std::net::UdpSocket::bind("127.0.0.2:5353").unwrap());
+    // Of two members, only the first one votes. So it leads, and answers to the name.
+    let session = format!(
+        "```console
+desk$ coracle up -d --listen 0.0.0.0:6443 --dns 127.0.0.1:5353
+...
+laptop$ coracle join -d {DESK}:6443 --token TOKEN
+...
+```"
+    );
+    follow_on(&machines, &session);
+    machines.until_prints(
+        1,
+        "coracle status",
+        "desk cannot answer to the cluster's name",
+    );
+    drop(taken);
+    let name = machines
+        .run(0, r"coracle status | grep -o 'coracle-.*\.local$'")
+        .ok();
+    Avahi::start(&machines).until_resolves(name.trim(), &[DESK]);
+
+    let to_bridge = format!(
+        "ip link add lan up type bridge && ip address flush dev eth0 && ip link set eth0 master lan && \
+         ip address add {DESK}/24 dev lan && ip route add default via 192.168.1.1"
+    );
+    machines.hosts.exec(0, &["sh", "-c", &to_bridge]).ok();
+    // A new resolver has nothing in its cache.
+    Avahi::start(&machines).until_resolves(name.trim(), &[DESK]);
 }
 
 fn ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them() {

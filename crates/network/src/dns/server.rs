@@ -88,13 +88,29 @@ impl Server {
 async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let mut tries = if address.port() == 0 { PORTS_TRIED } else { 1 };
     loop {
-        let datagrams = UdpSocket::bind(address).await?;
+        let datagrams = bind_datagrams(address).await?;
         tries -= 1;
         match TcpListener::bind(datagrams.local_addr()?).await {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries > 0 => {}
             connections => return Ok((datagrams, connections?)),
         }
     }
+}
+
+/// On one address, the port of multicast DNS is shared. Its responders listen on all addresses, so
+/// they still get the multicast, and this socket gets what is sent to its own address.
+async fn bind_datagrams(address: SocketAddr) -> io::Result<UdpSocket> {
+    #[cfg(target_os = "linux")]
+    if address.port() == super::MULTICAST_PORT && !address.ip().is_unspecified() {
+        use socket2::{Domain, Socket, Type};
+
+        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&address.into())?;
+        return UdpSocket::from_std(socket.into());
+    }
+    UdpSocket::bind(address).await
 }
 
 /// Answers UDP queries until `closed` is canceled.

@@ -3,16 +3,21 @@
 //! The leader answers, because a new one is elected within a second or two, and its announcement
 //! replaces the old address in every cache. In a network without the leader, its followers answer.
 
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_engine::MemberRecord;
 use coracle_engine::membership::shared_address::holder;
+use coracle_network::dns::MULTICAST_PORT;
 use coracle_network::exposure::LocalNetwork;
 use mdns_sd::{IfKind, ServiceDaemon, ServiceInfo};
+use socket2::{Domain, Socket, Type};
 use tokio::time::sleep;
 
 use super::{Lan, POLL_INTERVAL, is_within};
+use crate::presence;
 
 /// mdns-sd publishes a host name only as part of a service.
 const SERVICE: &str = "_coracle-api._tcp.local.";
@@ -23,6 +28,38 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 struct Responder {
     daemon: ServiceDaemon,
     addresses: Vec<IpAddr>,
+    interfaces: Vec<Interface>,
+}
+
+/// An IPv4 address of the machine, and the interface that has it.
+#[derive(PartialEq, Eq)]
+struct Interface {
+    address: IpAddr,
+    /// An adapter that is plugged in again has its old name, and a new index.
+    index: Option<u32>,
+}
+
+fn interfaces() -> Vec<Interface> {
+    let all = presence::interfaces().into_iter();
+    all.filter(|it| it.ip().is_ipv4() && it.is_oper_up())
+        .map(|it| Interface {
+            address: it.ip(),
+            index: it.index,
+        })
+        .collect()
+}
+
+/// Returns whether a program has the port of multicast DNS and does not share it. mdns-sd would
+/// start all the same, and receive no query.
+fn is_port_taken() -> bool {
+    let bind = || {
+        let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+        socket.set_reuse_address(true)?;
+        #[cfg(unix)]
+        socket.set_reuse_port(true)?;
+        socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, MULTICAST_PORT)).into())
+    };
+    bind().is_err_and(|error: io::Error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 impl Drop for Responder {
@@ -41,9 +78,15 @@ impl Lan {
         let mut leads = self.replica.leads.clone();
         while !self.leaving.is_cancelled() {
             let addresses = self.addresses_of_name();
-            responder.take_if(|responder| responder.addresses != addresses);
-            if responder.is_none() && !addresses.is_empty() {
-                match self.respond_with(addresses) {
+            // mdns-sd does not announce a fixed address on an interface that gets it later, as a
+            // dock or a bridge does. So a change of the interfaces takes a new responder.
+            let interfaces = interfaces();
+            responder.take_if(|it| it.addresses != addresses || it.interfaces != interfaces);
+            let must_start = responder.is_none() && !addresses.is_empty();
+            let is_blocked = must_start && is_port_taken();
+            self.is_name_blocked.store(is_blocked, Ordering::Relaxed);
+            if must_start && !is_blocked {
+                match self.respond_with(addresses, interfaces) {
                     Ok(started) => responder = Some(started),
                     Err(error) => {
                         tracing::warn!(%error, "cannot answer to the name {}", self.name);
@@ -84,7 +127,11 @@ impl Lan {
         networks.iter().filter_map(address_in).collect()
     }
 
-    fn respond_with(&self, addresses: Vec<IpAddr>) -> mdns_sd::Result<Responder> {
+    fn respond_with(
+        &self,
+        addresses: Vec<IpAddr>,
+        interfaces: Vec<Interface>,
+    ) -> mdns_sd::Result<Responder> {
         let instance = self.name.trim_end_matches(".local");
         let host = format!("{}.", self.name);
         let port = self.listening.port();
@@ -97,6 +144,7 @@ impl Lan {
         let responder = Responder {
             daemon: ServiceDaemon::new()?,
             addresses,
+            interfaces,
         };
         responder.daemon.disable_interface(IfKind::IPv6)?;
         responder.daemon.register(service)?;
