@@ -140,6 +140,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
         };
         if let Some(record) = record {
             record.save();
+            record.count_start();
         }
         options.follow_pod_range(identity.pod_range)?;
         let clock = match options.clock {
@@ -217,7 +218,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
 }
 
 /// Returns the record of the data directory. Fails if this start would found a cluster where one
-/// has been.
+/// has been, or would use an old copy of the data.
 fn checked_record(options: &ClusterConfig) -> Result<Option<DirectoryRecord>, Error> {
     if let Some(data_dir) = &options.data_dir {
         coracle_disk::check_is_mounted(data_dir)?;
@@ -226,6 +227,7 @@ fn checked_record(options: &ClusterConfig) -> Result<Option<DirectoryRecord>, Er
         return Ok(None);
     };
     let record = DirectoryRecord::new(data_dir, key_dir);
+    record.check_is_latest()?;
     // A join asks for a new member, and gets its data from the cluster.
     if options.join.is_none() {
         record.check()?;

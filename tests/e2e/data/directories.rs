@@ -11,6 +11,7 @@ use crate::tests;
 tests! {
     the_owners_files_are_neither_taken_over_nor_deleted: [],
     a_copy_starts_after_its_original_got_a_new_key_or_was_deleted: [],
+    the_old_copy_of_a_moved_directory_does_not_start_until_the_owner_says_so: [],
     a_running_member_warns_of_a_wrong_key_file_and_restores_a_deleted_one: [],
     no_cluster_is_founded_where_the_data_is_missing_until_the_owner_says_so: [],
     no_cluster_is_founded_before_the_disk_with_the_data_and_the_keys_is_mounted: [Root],
@@ -68,6 +69,37 @@ fn a_copy_starts_after_its_original_got_a_new_key_or_was_deleted() {
         assert!(printed.contains("The old key stays in"), "{printed}");
         cluster.signal("TERM");
     }
+}
+
+fn the_old_copy_of_a_moved_directory_does_not_start_until_the_owner_says_so() {
+    let mut cluster = stopped_with_a_secret();
+    let run_in_new_directory = |cluster: &Cluster| {
+        shell(cluster, "rm -rf new; cp -a data new");
+        let up = ["up", "-d", "--data-dir", "new", "--kubeconfig", "other"];
+        cluster.coracle(&up).ok();
+        cluster.coracle(&["down", "--data-dir", "new"]).ok();
+    };
+    let refusal = |cluster: &mut Cluster| {
+        cluster.begin(program(cluster.directory()), &["up"]);
+        assert!(!cluster.wait_for_exit().success());
+        let output = cluster.output();
+        assert!(output.contains("is an old copy"), "{output}");
+        output
+    };
+    run_in_new_directory(&cluster);
+    refusal(&mut cluster);
+
+    // The data may move back.
+    shell(&cluster, "rm -r data; cp -a new data");
+    cluster.start(&[]);
+    cluster.signal("TERM");
+
+    run_in_new_directory(&cluster);
+    let output = refusal(&mut cluster);
+    let (_, record) = output.rsplit_once("delete ").unwrap();
+    fs::remove_file(record.trim()).unwrap();
+    cluster.start(&[]);
+    assert_eq!(cluster.names("secrets"), ["kept"]);
 }
 
 fn a_running_member_warns_of_a_wrong_key_file_and_restores_a_deleted_one() {

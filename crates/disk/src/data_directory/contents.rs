@@ -39,6 +39,7 @@ const OWN_NAMES: &[&str] = &[
     "options.json",
     "pod-range",
     "server.json",
+    "starts",
     // Its nodes.
     "docker",
     "fetched-images",

@@ -1,4 +1,5 @@
 //! Remembers which paths have held a member, so that a missing directory is not taken for a new one.
+//! It also remembers where each member last started, so that an old copy is not taken for its data.
 //!
 //! The records are in the key directory, because they must stay when the data's disk is away.
 
@@ -7,9 +8,12 @@ use std::path::{Path, PathBuf, absolute};
 
 use sha2::{Digest as _, Sha256};
 
+use self::starts::Starts;
 use super::MARK;
 use crate::files::{Files as _, Machine};
 use crate::{Error, ErrorKind, durable};
+
+mod starts;
 
 /// The subdirectory of the key directory.
 const RECORDS: &str = "directories";
@@ -21,6 +25,7 @@ pub struct DirectoryRecord {
     /// One file for the path as it was given, and one for the path without symbolic links if that
     /// differs. A link may be missing together with the data.
     files: BTreeSet<PathBuf>,
+    starts: Starts,
 }
 
 impl DirectoryRecord {
@@ -31,7 +36,13 @@ impl DirectoryRecord {
         let paths = [Some(directory.clone()), without_links(&directory)];
         let names = paths.iter().flatten().map(|path| name_of(path));
         let files = names.map(|name| records.join(name)).collect();
-        Self { directory, files }
+        let resolved = without_links(&directory).unwrap_or_else(|| directory.clone());
+        let starts = Starts::new(&resolved, records);
+        Self {
+            directory,
+            files,
+            starts,
+        }
     }
 
     /// Records a directory that holds a member. A failure is only logged, because a full disk must
@@ -47,6 +58,23 @@ impl DirectoryRecord {
                 );
             }
         }
+    }
+
+    /// Records that a member starts in the directory, which makes its other copies old. A failure
+    /// is only logged, as in [`Self::save`].
+    pub fn count_start(&self) {
+        if let Err(error) = self.starts.count() {
+            tracing::warn!(%error, "this start is not recorded, so an old copy of the data directory would start too");
+        }
+    }
+
+    /// Call this before each start.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member has started in another directory since this one was copied.
+    pub fn check_is_latest(&self) -> Result<(), Error> {
+        self.starts.check()
     }
 
     /// Returns whether the path has held a member, and holds none now.
@@ -75,13 +103,14 @@ impl DirectoryRecord {
         Err(Error::new(ErrorKind::Unusable, message))
     }
 
-    /// Allows a new cluster at the path.
+    /// Allows a new cluster at the path, and a start on another copy of its data.
     ///
     /// # Errors
     ///
     /// Fails if the record cannot be deleted.
     pub fn forget(&self) -> Result<(), Error> {
-        self.existing().try_for_each(|file| {
+        let last_starts = self.starts.records_of_directory();
+        self.existing().chain(&last_starts).try_for_each(|file| {
             durable::remove_durably(file).map_err(|source| Error::file("delete", file, source))
         })
     }
