@@ -1,6 +1,7 @@
-//! Applies or deletes a manifest in four phases: a dry run of every object, the writes, pruning,
-//! and waiting. Every way of applying a manifest ends up here.
+//! Applies or deletes a manifest in four phases: a dry run of every object, the writes, waiting,
+//! and pruning. Every way of applying a manifest ends up here.
 
+use super::Manifest;
 use super::apply_set::ApplySet;
 use super::caller::Caller;
 use super::item::{self, Action, Item};
@@ -9,7 +10,7 @@ use super::pass::Pass;
 use super::prune::Leftovers;
 use super::refusal::FailureKind;
 use super::report::Report;
-use super::{Manifest, wait};
+use super::wait::{Stage, TimeLimit, until_settled};
 
 /// What to do with a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,10 +68,11 @@ impl Run<'_> {
         }
         let mut items = self.items(manifest);
         let reached = self.send(&mut items, set.as_mut()).await;
+        let limit = self.options.wait.map(TimeLimit::from_now);
         let report = match (refusals(&items, reached), set) {
             (Some(report), _) => with_objects(report, items),
-            (None, Some(set)) => self.prune(items, set, reached).await,
-            (None, None) => self.wait(items).await,
+            (None, Some(set)) => self.prune(items, set, reached, limit).await,
+            (None, None) => self.wait(items, limit, Stage::Whole).await,
         };
         Ok(report)
     }
@@ -120,9 +122,21 @@ impl Run<'_> {
         Reached::Writes
     }
 
-    /// Deletes the members of the set that are not among the applied items, and then waits for both
-    /// the applied and the pruned objects.
-    async fn prune(&self, items: Vec<Item<'_>>, set: ApplySet, reached: Reached) -> Report {
+    /// Deletes the members of the set that are not among the applied items. With a time limit, it
+    /// does so only once those are ready, because the version that is serving may need the others.
+    async fn prune(
+        &self,
+        mut items: Vec<Item<'_>>,
+        set: ApplySet,
+        reached: Reached,
+        limit: Option<TimeLimit>,
+    ) -> Report {
+        if let Some(limit) = limit {
+            let report = until_settled(self.caller, &mut items, limit, Stage::BeforePruning).await;
+            if report.code != 200 {
+                return with_objects(report, items);
+            }
+        }
         let stay = if reached == Reached::Check {
             "nothing was changed"
         } else {
@@ -156,14 +170,19 @@ impl Run<'_> {
             None => set.narrow(self.caller, &items, self.options).await,
         };
         match finished {
-            Ok(()) => self.wait(items).await,
+            Ok(()) => self.wait(items, limit, Stage::AfterPruning).await,
             Err(status) => with_objects(Report::refused(status, stay), items),
         }
     }
 
-    async fn wait(&self, mut items: Vec<Item<'_>>) -> Report {
-        let report = match self.options.wait {
-            Some(timeout) => wait::until_settled(self.caller, &mut items, timeout).await,
+    async fn wait(
+        &self,
+        mut items: Vec<Item<'_>>,
+        limit: Option<TimeLimit>,
+        stage: Stage,
+    ) -> Report {
+        let report = match limit {
+            Some(limit) => until_settled(self.caller, &mut items, limit, stage).await,
             None => Report::new(200, String::new()),
         };
         with_objects(report, items)

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::cluster::ports::PORT_ALREADY_TAKEN;
 use coracle_api::resources::{INGRESSES, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES};
 use coracle_api::typed::{PersistentVolumeClaim, Pod, StorageClass};
 use coracle_api::{ObjectKey, Revision, storage};
@@ -38,21 +39,51 @@ struct PendingObject {
     progress: Progress,
 }
 
+/// The part of a call that a wait covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    Whole,
+    /// The applied objects. A port that an older Service has does not count yet, because that
+    /// Service may be about to be pruned.
+    BeforePruning,
+    /// The pruned objects, and the ports again.
+    AfterPruning,
+}
+
+/// The time limit that all waits of a call share.
+#[derive(Clone, Copy)]
+pub(super) struct TimeLimit {
+    total: Duration,
+    began: Instant,
+}
+
+impl TimeLimit {
+    pub(super) fn from_now(total: Duration) -> Self {
+        let began = Instant::now();
+        Self { total, began }
+    }
+
+    fn left(self) -> Duration {
+        self.total.saturating_sub(self.began.elapsed())
+    }
+}
+
 /// Waits for the written items, and records the reason on each that is not ready. The returned
 /// report has no objects.
 pub(super) async fn until_settled(
     caller: &Caller,
     items: &mut [Item<'_>],
-    timeout: Duration,
+    limit: TimeLimit,
+    stage: Stage,
 ) -> Report {
-    let began = Instant::now();
     let mut open: Vec<PendingObject> = items
         .iter()
         .enumerate()
+        .filter(|(_, item)| stage != Stage::AfterPruning || item.action != Action::Apply)
         .filter_map(|(at, item)| PendingObject::new(at, item))
         .collect();
     let look = |view: &View| has_ended(caller, view, &mut open).then_some(());
-    let mut outcome = caller.observer.until(timeout, look).await;
+    let mut outcome = caller.observer.until(limit.left(), look).await;
     let view = caller.view();
     let mut claims = Claims::default();
     let mut unready = 0;
@@ -84,32 +115,33 @@ pub(super) async fn until_settled(
         }
     }
     if unready == 0 {
-        outcome = until_ports_open(caller, items, timeout.saturating_sub(began.elapsed())).await;
+        outcome = until_ports_open(caller, items, limit, stage).await;
         unready = items
             .iter()
             .filter(|it| it.applied.unready.is_some())
             .count();
         goal = "ready";
     }
-    if unready == 0 {
+    if unready == 0 && stage != Stage::BeforePruning {
         warn_of_failing_services(caller, items).await;
     }
+    let stay = if stage == Stage::BeforePruning {
+        "the changes stay, and nothing was pruned"
+    } else {
+        "the changes stay"
+    };
     let share = format!("{unready} of {} objects", items.len());
     match outcome {
         _ if unready == 0 => Report::new(200, String::new()),
-        Ok(()) => Report::new(
-            Report::FAILED,
-            format!("{share} failed for good; the changes stay"),
-        ),
-        Err(Interrupted::Stopped) => Report::new(
-            503,
-            "the member stopped during the wait; the changes stay".into(),
-        ),
+        Ok(()) => Report::new(Report::FAILED, format!("{share} failed for good; {stay}")),
+        Err(Interrupted::Stopped) => {
+            Report::new(503, format!("the member stopped during the wait; {stay}"))
+        }
         Err(Interrupted::Timeout) => {
-            let seconds = timeout.as_secs_f32();
+            let seconds = limit.total.as_secs_f32();
             Report::new(
                 504,
-                format!("{share} did not become {goal} within {seconds} s; the changes stay"),
+                format!("{share} did not become {goal} within {seconds} s; {stay}"),
             )
         }
     }
@@ -120,24 +152,31 @@ pub(super) async fn until_settled(
 async fn until_ports_open(
     caller: &Caller,
     items: &mut [Item<'_>],
-    timeout: Duration,
+    limit: TimeLimit,
+    stage: Stage,
 ) -> Result<(), Interrupted> {
     let observer = &caller.observer;
-    let began = Instant::now();
+    let ports_of = |view: &View, it: &Written| match observer.ports_of(view, &it.key) {
+        Ports::Closed { reason, .. }
+            if stage == Stage::BeforePruning && reason == PORT_ALREADY_TAKEN =>
+        {
+            Ports::Open
+        }
+        ports => ports,
+    };
     let published: Vec<&Written> = items.iter().filter_map(published).collect();
     let are_tried = |view: &View| {
-        let is_tried = |it: &&Written| {
-            view.revision() >= it.revision && observer.ports_of(view, &it.key) != Ports::Untried
-        };
+        let is_tried =
+            |it: &&Written| view.revision() >= it.revision && ports_of(view, it) != Ports::Untried;
         published.iter().all(is_tried).then_some(())
     };
     let are_open = |view: &View| {
-        let is_open = |it: &&Written| observer.has_open_ports(view, &it.key);
+        let is_open = |it: &&Written| ports_of(view, it) == Ports::Open;
         published.iter().all(is_open).then_some(())
     };
-    let mut outcome = observer.until(timeout, are_tried).await;
+    let mut outcome = observer.until(limit.left(), are_tried).await;
     if outcome.is_ok() {
-        let grace = PORT_GRACE.min(timeout.saturating_sub(began.elapsed()));
+        let grace = PORT_GRACE.min(limit.left());
         outcome = match observer.until(grace, are_open).await {
             Ok(()) => return Ok(()),
             Err(Interrupted::Timeout) => Ok(()),
@@ -146,7 +185,7 @@ async fn until_ports_open(
     }
     let view = caller.view();
     for item in items {
-        let ports = self::published(item).map(|it| observer.ports_of(&view, &it.key));
+        let ports = self::published(item).map(|it| ports_of(&view, it));
         item.applied.unready = match ports {
             Some(Ports::Closed { cause, .. }) => Some(cause),
             Some(Ports::Untried) => Some("The member has not tried to open its ports yet.".into()),

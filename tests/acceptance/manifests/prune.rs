@@ -68,6 +68,24 @@ async fn the_objects_that_left_the_file_are_pruned_and_no_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_release_that_does_not_become_ready_prunes_nothing_until_one_does() {
+    const STUCK: &str = "{apiVersion: v1, kind: Pod, metadata: {name: stuck},
+        spec: {nodeSelector: {disk: none}, containers: [{name: c, image: web}]}}";
+    let cluster = cluster().await;
+    let release =
+        async |objects: &[&str]| post(&cluster, &format!("{PRUNE}&wait=1m"), &file(objects)).await;
+    assert_eq!(release(&[SHOP, &map("first", "1")]).await.0, 200);
+
+    let (code, text) = release(&[SHOP, &map("second", "1"), STUCK]).await;
+    assert!(code == 504 && text.contains("nothing was pruned"), "{text}");
+    assert!(has_map(&cluster, "first").await);
+
+    let (code, text) = release(&[SHOP, &map("third", "1")]).await;
+    assert!(code == 200 && text.contains("pod/stuck pruned"), "{text}");
+    assert!(!has_map(&cluster, "first").await && !has_map(&cluster, "second").await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_prunes_nothing_and_the_next_apply_still_finds_every_member() {
     let cluster = cluster().await;
     let many: Vec<String> = (0..120)
