@@ -218,7 +218,9 @@ impl Project {
         let mut omitted = Vec::new();
         for service in services.into_iter().flat_map(serde_json::Map::values_mut) {
             let mounts = items_mut(service, "volumes").iter_mut();
-            let binds = mounts.filter_map(|mount| mount.get_mut("bind"));
+            // A named volume has `bind` too if it has the option `z`, but it has no host path.
+            let binds = mounts.filter(|mount| mount["type"] == "bind");
+            let binds = binds.filter_map(|mount| mount.get_mut("bind"));
             omitted.extend(binds.filter(|bind| bind[FLAG].is_null()));
         }
         if omitted.is_empty() {
