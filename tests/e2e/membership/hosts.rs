@@ -23,6 +23,7 @@ tests! {
     a_machine_that_starts_alone_runs_its_pods_until_it_sees_their_deletion: [Namespaces, Program("curl"), Members(3)],
     a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it: [Namespaces, Program("faketime"), Members(3)],
     a_machine_that_lost_its_data_joins_again_and_takes_its_old_name_and_vote: [Namespaces, Members(3)],
+    a_machine_that_lost_its_data_gets_its_name_back_although_its_node_was_deleted: [Namespaces, Members(3)],
     a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing: [Namespaces, Members(3)],
     a_log_entry_that_takes_seconds_to_cross_a_slow_link_arrives: [Namespaces, Program("tc"), Members(3)],
     pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Namespaces, Members(3)],
@@ -938,4 +939,22 @@ fn a_machine_that_lost_its_data_joins_again_and_takes_its_old_name_and_vote() {
     assert_eq!(names, ["host-0", "host-1", "host-2"]);
     machines.hosts.plug(0, false);
     machines.write_through(2, "one-more-may-go");
+}
+
+fn a_machine_that_lost_its_data_gets_its_name_back_although_its_node_was_deleted() {
+    let mut machines = Machines::up();
+    machines.members.remove(2).signal("KILL");
+    machines.write_through(0, "two-are-left");
+    machines.on(0, |member| member.delete("node/host-2"));
+    let created = machines
+        .hosts
+        .run_on(0, &machines.members[0], &["token", "create"])
+        .ok();
+    let token = created.split_whitespace().find(|word| word.contains("::"));
+    let token = token.expect("it prints the token");
+    machines.join(&format!("coracle join 10.77.0.1:6443 --token {token}"));
+    machines.until_three_vote();
+    let table = machines.table(0);
+    let names: Vec<&str> = table.iter().map(|row| row[1].as_str()).collect();
+    assert_eq!(names, ["host-0", "host-1", "host-2"]);
 }

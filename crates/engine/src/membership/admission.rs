@@ -173,11 +173,12 @@ impl Admit {
         let name = &self.name;
         let namesake = members.iter().find(|record| record.name == *name);
         let node = view.object(&ObjectKey::new(NODES, "", name));
-        let (Some(namesake), Some(node)) = (namesake, node) else {
+        let Some(namesake) = namesake else {
             return Ok(None);
         };
+        // The owner may have deleted the Node of a machine that is gone.
         let is_lost = self.unresponsive.contains(&namesake.id)
-            || Node(&node.value(None)).ready().status() == "Unknown";
+            || node.is_some_and(|node| Node(&node.value(None)).ready().status() == "Unknown");
         let first = |addresses: &[String]| addresses.first()?.parse::<SocketAddr>().ok();
         let (Some(new), Some(old)) = (first(&self.addresses), first(&namesake.addresses)) else {
             return Ok(None);
