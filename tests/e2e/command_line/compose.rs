@@ -15,6 +15,8 @@ use crate::tests;
 tests! {
     variables_overrides_and_profiles_work_as_in_docker_compose: [Compose],
     a_refusal_names_the_file_and_the_line_before_a_cluster_starts: [Compose],
+    a_named_volume_may_ask_for_an_selinux_label: [Compose],
+    a_wait_fails_if_a_published_port_is_taken: [Compose],
     applying_again_changes_only_what_has_changed_and_keeps_volumes: [Compose],
     a_failed_dependency_holds_back_its_dependents_and_runs_again: [Compose],
     a_service_that_has_failed_over_is_healthy_and_can_be_renamed_unless_it_left_files_behind: [Compose, Members(2)],
@@ -99,6 +101,33 @@ fn variables_overrides_and_profiles_work_as_in_docker_compose() {
         containers("-f compose.yaml -f compose.override.yaml --profile tools --env-file other.env"),
         ["coracle.test/debug none", "coracle.test/web:2 blue"]
     );
+}
+
+fn a_named_volume_may_ask_for_an_selinux_label() {
+    let user = User::new();
+    write_project(
+        &user,
+        &["web: {image: coracle.test/web, volumes: ['data:/data:z']}"],
+    );
+    let objects = user
+        .coracle(&["apply", "-f", "compose.yaml", "-o", "yaml"])
+        .ok();
+    assert!(objects.contains("PersistentVolumeClaim"), "{objects}");
+}
+
+fn a_wait_fails_if_a_published_port_is_taken() {
+    let cluster = Cluster::up();
+    let (web, address) = published_server(&cluster);
+    write_project(&cluster, &[&web]);
+    let taken = TcpListener::bind(&address).unwrap();
+    let error = cluster.coracle(&APPLY).fails();
+    assert!(error.contains("another program has that port"), "{error}");
+    let list = cluster.coracle(&["list"]).ok();
+    assert!(list.contains("1/1 ready, unreachable"), "{list}");
+
+    drop(taken);
+    cluster.coracle(&APPLY).ok();
+    until_page_has(&address, "/", "Hello");
 }
 
 fn a_refusal_names_the_file_and_the_line_before_a_cluster_starts() {
