@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 mod annotations;
 mod prune;
 mod refusals;
+mod replace;
 mod rest;
 
 const MINUTE: Duration = Duration::from_mins(1);

@@ -139,10 +139,10 @@ impl<'a> Item<'a> {
 
     /// Returns whether the request changed the object, or would have if it were not a dry run.
     pub(super) fn is_changed(&self) -> bool {
-        use ApplyOutcome::{Configured, Created, Deleted, Pruned};
+        use ApplyOutcome::{Configured, Created, Deleted, Pruned, Replaced};
         matches!(
             self.applied.outcome,
-            Created | Configured | Deleted | Pruned
+            Created | Configured | Replaced | Deleted | Pruned
         )
     }
 }

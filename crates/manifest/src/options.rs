@@ -33,6 +33,7 @@ pub struct ApplyOptions {
     pub(crate) namespace: Option<String>,
     pub(crate) field_manager: Option<String>,
     pub(crate) force: bool,
+    pub(crate) replace: bool,
     pub(crate) dry_run: bool,
     pub(crate) wait: Option<Duration>,
     pub(crate) apply_set: Option<String>,
@@ -49,6 +50,8 @@ pub enum OptionsError {
     FieldManagerWithDelete,
     #[error("a deletion does not prune")]
     PruneWithDelete,
+    #[error("a deletion replaces nothing")]
+    ReplaceWithDelete,
     #[error("prune=true and applySet=NAME need each other")]
     IncompletePrune,
     #[error("{name} must be true or false, not {value:?}")]
@@ -56,7 +59,7 @@ pub enum OptionsError {
     #[error("wait must be a time of at most an hour, such as 90s or 5m")]
     InvalidWait,
     #[error(
-        "{0:?} is not an option; the options are: namespace, dryRun, fieldManager, force, prune, applySet, wait"
+        "{0:?} is not an option; the options are: namespace, dryRun, fieldManager, force, replace, prune, applySet, wait"
     )]
     UnknownOption(String),
     #[error("the option {0:?} is given twice")]
@@ -96,6 +99,16 @@ impl ApplyOptions {
         self
     }
 
+    /// Sets whether to delete a Job and create it again if the manifest changes a field that cannot
+    /// change, such as its image. The Job then runs again. Otherwise, it is rejected with a 422.
+    ///
+    /// No other kind is ever replaced, because it may hold data or be serving.
+    #[must_use]
+    pub fn replace(mut self, replace: bool) -> Self {
+        self.replace = replace;
+        self
+    }
+
     /// Sets whether to only validate the objects. A dry run writes nothing.
     #[must_use]
     pub fn dry_run(mut self, dry_run: bool) -> Self {
@@ -108,7 +121,8 @@ impl ApplyOptions {
     ///
     /// `parent` names the object that records the set, like kubectl's `--applyset`: `NAME` for a
     /// Secret, or `RESOURCE[.GROUP]/NAME`. A namespaced parent requires [`Self::namespace`]. A
-    /// missing Secret or ConfigMap is created. Nothing is pruned if any object is rejected.
+    /// missing Secret or ConfigMap is created. Nothing is pruned if any object is rejected, or if
+    /// a [wait](Self::wait) for the applied objects fails.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -160,6 +174,9 @@ impl ApplyOptions {
         if is_delete && (self.force || self.field_manager.is_some()) {
             return Err(OptionsError::FieldManagerWithDelete);
         }
+        if is_delete && self.replace {
+            return Err(OptionsError::ReplaceWithDelete);
+        }
         if is_delete && self.apply_set.is_some() {
             return Err(OptionsError::PruneWithDelete);
         }
@@ -189,10 +206,11 @@ impl ApplyOptions {
                     ("prune", "" | "true" | "false") => Ok(options),
                     ("fieldManager", _) => Ok(options.field_manager(value)),
                     ("force", "" | "true" | "false") => Ok(options.force(value != "false")),
+                    ("replace", "" | "true" | "false") => Ok(options.replace(value != "false")),
                     ("dryRun", "" | "true" | "false" | "All") => {
                         Ok(options.dry_run(value != "false"))
                     }
-                    ("force" | "dryRun" | "prune", _) => {
+                    ("force" | "replace" | "dryRun" | "prune", _) => {
                         Err(OptionsError::NotABoolean { name, value })
                     }
                     ("wait", _) => {
@@ -211,6 +229,7 @@ impl ApplyOptions {
             namespace: self.namespace.clone(),
             field_manager: self.field_manager.clone(),
             force: Some(self.force.to_string()),
+            replace: self.replace.then(|| "true".to_owned()),
             dry_run: Some(self.dry_run.to_string()),
             prune: self.apply_set.as_ref().map(|_| "true".to_owned()),
             apply_set: self.apply_set.clone(),

@@ -23,6 +23,8 @@ use super::refusal::{FailureKind, Refusal, invalid_field, name_invalid_value};
 use super::report::{ApplyOutcome, FAILURES_MAX};
 use super::served::{Discovery, Served};
 
+mod replace;
+
 /// The maximum number of write attempts per object. Each round resolves one more level of objects
 /// that are listed before their dependencies.
 const ROUNDS_MAX: usize = 5;
@@ -316,14 +318,21 @@ impl<'a> Pass<'a> {
         {
             query.push(format!("{ASSUME_NAMESPACE}=true"));
         }
-        let response = self
-            .caller
-            .send(Method::PATCH, &path, &query.join("&"), body)
-            .await
-            .map_err(|status| {
+        let query = query.join("&");
+        let sent = self.caller.send(Method::PATCH, &path, &query, body).await;
+        let response = match (sent, &before) {
+            (Ok(response), _) => response,
+            (Err(status), Some(old)) if self.needs_replacing(item, served, &status).await => {
+                if !self.options.replace {
+                    return Err(replace::with_remedy(status));
+                }
+                return self.replace(item, served, old, &query).await;
+            }
+            (Err(status), _) => {
                 let registry = self.caller.view().registry();
-                name_invalid_value(entry, &registry, &status).unwrap_or(status)
-            })?;
+                return Err(name_invalid_value(entry, &registry, &status).unwrap_or(status));
+            }
+        };
 
         if let Some(before) = &before {
             self.changes.note_update(entry, before, &response.value);

@@ -34,6 +34,8 @@ pub enum ApplyOutcome {
     Created,
     /// The object was changed.
     Configured,
+    /// The Job was deleted and created again. See `ApplyOptions::replace`.
+    Replaced,
     /// The object already had this content.
     Unchanged,
     /// The deletion has begun. Finalizers and grace periods may keep the object for a while.

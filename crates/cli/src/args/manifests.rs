@@ -59,6 +59,9 @@ pub(crate) struct Apply {
     /// Take over fields that another manager has set to other values
     #[arg(long)]
     pub(crate) force_conflicts: bool,
+    /// Delete a Job and run it again if the manifests change its template
+    #[arg(long)]
+    pub(crate) replace: bool,
     /// Delete objects in the ApplySet that are no longer in the manifests
     #[arg(long, requires = "applyset")]
     pub(crate) prune: bool,

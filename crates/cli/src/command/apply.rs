@@ -27,7 +27,8 @@ pub(crate) async fn apply(apply: Apply) -> Result<()> {
     }
     let mut options = ApplyOptions::new()
         .field_manager(apply.field_manager)
-        .force(apply.force_conflicts);
+        .force(apply.force_conflicts)
+        .replace(apply.replace);
     if let Some(parent) = apply.applyset.filter(|_| apply.prune) {
         ensure!(
             manifests.compose.is_none(),

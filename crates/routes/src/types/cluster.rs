@@ -16,6 +16,8 @@ pub struct ApplyParameters {
     pub field_manager: Option<String>,
     /// `true` takes over the fields that another manager has set to other values.
     pub force: Option<String>,
+    /// `true` deletes a Job that cannot be changed as the manifest says, and creates it again.
+    pub replace: Option<String>,
     /// `true` or `All` checks the objects and writes nothing.
     pub dry_run: Option<String>,
     /// `true` deletes the members of the ApplySet that the manifest no longer has.

@@ -1,0 +1,103 @@
+//! Replaces a Job whose manifest has changed.
+//!
+//! A Job's template cannot change, so a file with a migration could be released only once. No other
+//! kind is replaced, because deleting it may lose data or interrupt a service.
+
+use std::time::Duration;
+
+use coracle_api::resources::JOBS;
+use coracle_api::typed::AnyObject;
+use coracle_api::{ObjectKey, Reason, Status};
+use coracle_store::View;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::Pass;
+use crate::caller::CallResponse;
+use crate::item::Item;
+use crate::report::ApplyOutcome;
+use crate::served::Served;
+
+/// How long the old Job's pods may take to stop.
+const DELETION_WAIT: Duration = Duration::from_mins(5);
+
+impl Pass<'_> {
+    /// Returns whether an update was rejected only because the Job exists. The API server checks a
+    /// new object before it looks at its name, so a conflict shows that all else is in order.
+    pub(super) async fn needs_replacing(
+        &self,
+        item: &Item<'_>,
+        served: &Served,
+        rejection: &Status,
+    ) -> bool {
+        if served.stored != Some(JOBS) || rejection.code != 422 {
+            return false;
+        }
+        let Ok(body) = self.configuration(item.entry, &Ok(None)) else {
+            return false;
+        };
+        let collection = served.path(item.applied.namespace.as_deref(), "");
+        let query = "dryRun=All&fieldValidation=Strict";
+        let created = self.caller.send(Method::POST, &collection, query, body);
+        matches!(created.await, Err(status) if status.reason == Some(Reason::AlreadyExists))
+    }
+
+    /// Deletes the `old` Job, and applies the new one with `query` once the old pods are gone, so
+    /// that two migrations never run at once.
+    pub(super) async fn replace(
+        &self,
+        item: &mut Item<'_>,
+        served: &Served,
+        old: &Value,
+        query: &str,
+    ) -> Result<CallResponse, Status> {
+        let name = &item.entry.name;
+        let namespace = item.applied.namespace.as_deref();
+        let path = served.path(namespace, name);
+        let uid = AnyObject(old).metadata().uid();
+        let mut options = json!({"propagationPolicy": "Foreground", "preconditions": {"uid": uid}});
+        if self.is_check {
+            options["dryRun"] = json!(["All"]);
+        }
+        let options = options.to_string().into();
+        let deletion = self.query();
+        let mut response = self
+            .caller
+            .send(Method::DELETE, &path, &deletion, options)
+            .await?;
+        if self.is_check {
+            response.value = item.entry.value()?;
+        } else {
+            let key = ObjectKey::new(JOBS, namespace.unwrap_or_default(), name);
+            self.until_gone(&key, uid).await?;
+            let body = self.configuration(item.entry, &Ok(None))?;
+            response = self.caller.send(Method::PATCH, &path, query, body).await?;
+        }
+        item.applied.outcome = ApplyOutcome::Replaced;
+        Ok(response)
+    }
+
+    async fn until_gone(&self, key: &ObjectKey, uid: &str) -> Result<(), Status> {
+        let is_gone = |view: &View| {
+            let current = view.object(key).and_then(|job| job.metadata().uid.as_ref());
+            current.is_none_or(|it| it.as_str() != uid).then_some(())
+        };
+        let waited = self.caller.observer.until(DELETION_WAIT, is_gone).await;
+        let message = "the old Job is being deleted; apply the file again when it is gone";
+        waited.map_err(|_| Status::failure(504, Some(Reason::Timeout), message))
+    }
+}
+
+/// Rewords the rejection of a change to a Job. Kubernetes' message prints the whole template.
+pub(super) fn with_remedy(mut rejection: Status) -> Status {
+    let causes = rejection.details.iter().flat_map(|details| &details.causes);
+    let mut fields: Vec<&str> = causes.map(|cause| cause.field.as_str()).collect();
+    fields.retain(|field| !field.is_empty());
+    fields.dedup();
+    rejection.message = format!(
+        "{} of an existing Job is immutable; to delete the Job and run it again, \
+         pass --replace (replace=true in a POST), or give it another name",
+        fields.join(", ")
+    );
+    rejection
+}
