@@ -2,17 +2,19 @@
 //! otherwise.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle::Applied;
 use coracle_api::typed::{Pod, Workload};
 use coracle_api::{LabelSelector, Registry, Resource};
+use coracle_why::Verdict;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
 use crate::connection::{Connection, Watch};
-use crate::terminal::{print_line, supports_color};
+use crate::terminal::{note, print_line, supports_color};
 
 /// The least time between two updates, because a large rollout changes all the time.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -20,6 +22,42 @@ const PAUSE: Duration = Duration::from_millis(50);
 const REFRESH: Duration = Duration::from_secs(1);
 /// How long `up` waits without progress before it stops waiting and tells the user.
 const STALL_TIMEOUT: Duration = Duration::from_mins(1);
+/// How often the reason for a wait is looked up.
+const EXPLANATION_INTERVAL: Duration = Duration::from_secs(5);
+/// How many objects are looked up each time.
+const EXPLAINED_MAX: usize = 20;
+
+/// An object for which the server is waiting.
+#[derive(Debug)]
+pub(crate) struct Awaited<'a> {
+    /// What the user calls it.
+    pub(crate) title: String,
+    pub(crate) kind: &'a str,
+    pub(crate) namespace: &'a str,
+    pub(crate) name: &'a str,
+}
+
+/// Prints why objects are not ready, and again whenever that changes. The server's wait says
+/// nothing until it ends, which may take minutes while an image is pulled.
+pub(crate) async fn explain_wait(connection: &Connection, objects: &[Awaited<'_>]) -> Infallible {
+    let mut printed = BTreeMap::new();
+    // In a large manifest, each round continues where the last one has stopped.
+    let mut next = objects.iter().enumerate().cycle();
+    loop {
+        tokio::time::sleep(EXPLANATION_INTERVAL).await;
+        for (index, object) in next.by_ref().take(objects.len().min(EXPLAINED_MAX)) {
+            if let Ok(found) = connection
+                .why(object.kind, object.namespace, object.name)
+                .await
+                && found.verdict != Verdict::Healthy
+                && printed.get(&index) != Some(&found.cause)
+            {
+                note(&format!("Waiting for {}: {}", object.title, found.cause));
+                printed.insert(index, found.cause);
+            }
+        }
+    }
+}
 
 /// Waits until every Deployment and Pod among the objects is ready, or nothing has changed for a
 /// minute.

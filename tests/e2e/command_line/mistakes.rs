@@ -22,6 +22,7 @@ tests! {
     run_fails_until_its_host_is_served: [],
     a_wait_warns_of_a_service_that_leads_to_no_pod: [],
     a_wait_fails_until_a_taken_port_is_free: [],
+    a_long_wait_says_what_it_is_waiting_for: [],
     every_member_knows_of_a_port_that_one_of_them_cannot_open: [Members(2)],
     members_with_one_address_fail_only_if_none_has_the_port: [Members(2)],
     run_passes_over_the_node_ports_of_other_programs: [],
@@ -244,6 +245,15 @@ fn a_wait_fails_until_a_taken_port_is_free() {
     }
 }
 
+fn a_long_wait_says_what_it_is_waiting_for() {
+    const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web},
+        spec: {containers: [{name: web, image: web}]}}";
+    let cluster = without_a_node();
+    cluster.write("web.yaml", &format!("---\n{POD}"));
+    let error = coracle(&cluster, "apply -f web.yaml --wait=12s").fails();
+    assert_eq!(error.matches("Waiting for pod/web: ").count(), 1, "{error}");
+}
+
 fn every_member_knows_of_a_port_that_one_of_them_cannot_open() {
     let first = Cluster::up();
     let mut second = Cluster::not_started();
@@ -256,7 +266,7 @@ fn every_member_knows_of_a_port_that_one_of_them_cannot_open() {
     );
     second.run_program(
         program(second.directory()),
-        &Vec::from_iter(join.split(' ')),
+        &join.split(' ').collect::<Vec<_>>(),
     );
     until_wait_fails(
         &first,
@@ -287,7 +297,7 @@ fn members_with_one_address_fail_only_if_none_has_the_port() {
     );
     second.run_program(
         program(second.directory()),
-        &Vec::from_iter(join.split(' ')),
+        &join.split(' ').collect::<Vec<_>>(),
     );
     first.until_ready("node/second");
     let taken = TcpListener::bind((first.ip(), 30_080)).unwrap();

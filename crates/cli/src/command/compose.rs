@@ -38,14 +38,13 @@ use crate::connection::{Connection, encode};
 use crate::docker::{self, LocalImage};
 use crate::image_volumes::check_none_is_left_out;
 use crate::manifest;
+use crate::progress::{Awaited, explain_wait};
 use crate::terminal::{note, print_line};
 
 /// How long each service may take, unless `--wait` says otherwise.
 pub(super) const WAIT: Duration = Duration::from_mins(5);
 /// The longest wait that the server accepts.
 const WAIT_MAX: Duration = Duration::from_hours(1);
-/// How often the reason for a wait is looked up.
-const EXPLANATION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The context of a failed wait. The cluster keeps trying.
 #[derive(Debug, thiserror::Error)]
@@ -501,27 +500,15 @@ impl<'a> Stack<'a> {
                 }
             }
         };
+        let awaited = [Awaited {
+            title: service.name.clone(),
+            kind: text(&service.workload, "kind"),
+            namespace: &self.namespace,
+            name: name_of(&service.workload),
+        }];
         tokio::select! {
             outcome = waiting => outcome.context(NotReady(service.name.clone())),
-            never = self.explain_wait(service) => match never {},
-        }
-    }
-
-    /// Prints why a service is not ready, and again whenever that changes.
-    async fn explain_wait(&self, service: &Service) -> std::convert::Infallible {
-        let kind = text(&service.workload, "kind");
-        let mut last = String::new();
-        loop {
-            tokio::time::sleep(EXPLANATION_INTERVAL).await;
-            if let Ok(explanation) = self
-                .connection
-                .why(kind, &self.namespace, name_of(&service.workload))
-                .await
-                && explanation.cause != last
-            {
-                last = explanation.cause;
-                note(&format!("Waiting for {}: {last}", service.name));
-            }
+            never = explain_wait(self.connection, &awaited) => match never {},
         }
     }
 
