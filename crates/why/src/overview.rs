@@ -4,7 +4,7 @@ mod backups;
 mod problems;
 mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::resources::{
@@ -91,8 +91,6 @@ pub struct Observations {
     pub volumes: Option<Vec<VolumeRecord>>,
     /// `None` if there is no schedule, or if the caller may not read the members.
     pub backups: Option<Backups>,
-    /// The TCP ports that the member has opened for Services, or `None` if it is to open none.
-    pub open_ports: Option<BTreeSet<u16>>,
     /// What could not be read for a reason other than permissions, each with that reason.
     pub failed_reads: Vec<String>,
 }
@@ -241,7 +239,7 @@ pub struct NodePort {
     /// The port number on the nodes.
     #[serde(rename = "nodePort")]
     pub port: u16,
-    /// Whether the responding member has failed to open this TCP port. Another program may have it.
+    /// Whether a member has failed to open a port of this Service. The Service is then failing.
     pub is_closed: bool,
 }
 
@@ -301,7 +299,7 @@ fn sections(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) 
     let services = view.list(SERVICES, namespace).unwrap_or_default();
     let mut ports: Vec<NodePort> = services
         .iter()
-        .flat_map(|service| node_ports(service, observed.open_ports.as_ref()))
+        .flat_map(|service| node_ports(view, service))
         .collect();
     ports.order_by_key(|port| !port.is_closed);
     ports.truncate(PORTS_MAX);
@@ -454,7 +452,7 @@ fn failing(view: &AuthorizedView<'_>, namespace: &str) -> Vec<UnhealthyObject> {
         .collect()
 }
 
-fn node_ports(service: &Object, open: Option<&BTreeSet<u16>>) -> Vec<NodePort> {
+fn node_ports(view: &AuthorizedView<'_>, service: &Object) -> Vec<NodePort> {
     let key = service.key();
     let service = service.fields(Fields::Only(&[("spec", Fields::All)]));
     let ports = Service(&service).spec().ports().filter_map(|port| {
@@ -466,7 +464,7 @@ fn node_ports(service: &Object, open: Option<&BTreeSet<u16>>) -> Vec<NodePort> {
             name,
             protocol: port.protocol().into(),
             port: number,
-            is_closed: port.protocol() == "TCP" && open.is_some_and(|open| !open.contains(&number)),
+            is_closed: view.closed_port(key).is_some(),
         })
     });
     ports.collect()

@@ -156,15 +156,16 @@ fn the_status_gives_no_address_for_the_port_of_another_program() {
             json!({"spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}}),
         );
     }
-    let status = eventually("the free port is open", || {
-        let status = cluster.coracle(&["status"]).needs_attention("Services");
-        if status.contains(":30124") {
-            Ok(status)
+    let status = eventually("the member has tried the port", || {
+        let ran = cluster.coracle(&["status"]);
+        if ran.stdout.contains("cannot open node port 30123") {
+            Ok(ran.needs_attention("Failing"))
         } else {
-            Err(status)
+            Err(ran)
         }
     });
-    assert!(status.contains("has not opened port 30123"), "{status}");
+    assert!(status.contains(":30124"), "{status}");
+    assert!(!status.contains(":30123"), "{status}");
 }
 
 fn a_run_removes_only_the_unused_images_of_its_own_program() {

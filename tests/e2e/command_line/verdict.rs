@@ -26,7 +26,7 @@ const BREAKAGES: &[(Breakage, Section)] = &[
     (Scene::select_no_pod, Section::Failing),
     (Scene::stop_a_copy, Section::Volumes),
     (Scene::unplug_the_backup_disk, Section::Backups),
-    (Scene::take_a_node_port, Section::Services),
+    (Scene::take_a_node_port, Section::Failing),
     (Scene::fill_the_store, Section::Store),
 ];
 

@@ -127,13 +127,7 @@ fn print(connection: &Connection, status: &Status, overview: &Overview) {
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {
         let name = format!("{}/{}", port.namespace, port.name);
         if port.is_closed {
-            return [
-                name,
-                format!(
-                    "this member has not opened port {}; another program may be using it",
-                    port.port
-                ),
-            ];
+            return [name, format!("port {}: see Failing", port.port)];
         }
         let scheme = if port.protocol == "TCP" {
             "http"

@@ -218,7 +218,6 @@ impl<'a> Caller<'a> {
             machine: None,
             volumes,
             backups: None,
-            open_ports: server.node_port_address.map(|_| server.open_ports.tcp()),
             failed_reads: Vec::from_iter(self.staleness()),
         };
         if members.is_some() {

@@ -46,8 +46,6 @@ pub enum Section {
     Volumes,
     /// Scheduled backups fail, are overdue or have stopped.
     Backups,
-    /// A node port is closed.
-    Services,
     /// The disk of the data directory is nearly full.
     Data,
     /// The store has reached its quota.
@@ -104,12 +102,6 @@ pub(super) fn of(overview: &Overview, gaps: &[String], now: Timestamp) -> Vec<Pr
     if let Some(backups) = &overview.backups {
         problems.add(Section::Backups, backups.problems(now));
     }
-    let closed = overview.services.iter().filter(|port| port.is_closed);
-    let messages = closed.map(|port| {
-        let service = format!("{}/{}", port.namespace, port.name);
-        format!("Port {} of the Service {service} is closed.", port.port)
-    });
-    problems.add(Section::Services, messages);
     if let Some(machine) = &overview.machine {
         problems.add(Section::Data, of_disk(machine));
         problems.add(Section::Store, of_store(machine));
