@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use coracle_api::ObjectKey;
 use coracle_api::typed::Pod;
 use coracle_swarm::{MemberId, Propagation, Rng, TestCluster};
-use coracle_why::{AuthorizedView, Members, WorkloadRisk, overview, risks_of_stop};
+use coracle_why::{
+    AuthorizedView, ClusterAddress, Members, Observations, WorkloadRisk, overview, risks_of_stop,
+};
 use serde_json::{Value, json};
 
 use crate::seeds::seeds;
@@ -340,12 +342,23 @@ impl Run {
     }
 }
 
+fn risks_in_status(view: &AuthorizedView<'_>) -> Vec<WorkloadRisk> {
+    let observed = Observations {
+        address: ClusterAddress::default(),
+        machine: None,
+        volumes: None,
+        backups: None,
+        failed_reads: Vec::new(),
+    };
+    overview(view, "", observed).workload_risks
+}
+
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_lost_machine_ends_exactly_the_workloads_that_status_has_named() {
     for seed in seeds() {
         let mut run = Run::begin(seed);
-        let predicted = run.predicted(|view| overview(view, "", None).workload_risks);
+        let predicted = run.predicted(risks_in_status);
         run.c.power_off(run.member);
         run.check_ended(&predicted);
     }
