@@ -38,6 +38,7 @@ use futures_util::{TryFutureExt as _, stream};
 use parking_lot::RwLock;
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
 
 pub use self::archive::{Repacked, repack};
 use self::kept::{Retention, Staged, stamped};
@@ -134,6 +135,7 @@ impl Volumes {
             Some(directory) => blocking(move || Ok(after_start(&directory))).await,
             None => Ok(BTreeSet::new()),
         };
+        directories.cleaned_up.cancel();
         let moves = VolumeMoves::new(node.clone(), restored.unwrap_or_default());
         let call = |call| directories.call(call).map_err(DriverError::new);
         tokio::join!(
@@ -393,7 +395,7 @@ pub fn mark_restored(root: &Path, volume: &str) -> io::Result<()> {
 fn after_start(root: &Path) -> BTreeSet<String> {
     remove_old_uploads(root);
     if let Err(error) = remove_dir(&root.join(STAGING)) {
-        tracing::warn!(%error, "cannot remove the files of an interrupted move");
+        tracing::warn!(%error, "cannot remove the files of an interrupted move or backup");
     }
     let marks = fs::read_dir(root.join(RESTORED))
         .into_iter()
@@ -461,6 +463,8 @@ pub struct Directories {
     temporary: OnceLock<TempDir>,
     /// Replaces both under virtual time.
     virtual_disk: Option<NodeDisk>,
+    /// Fires once the start has emptied the staging directory, which nothing may use before.
+    cleaned_up: CancellationToken,
     retention: Retention,
     #[cfg(feature = "docker")]
     docker: Option<PathBuf>,
@@ -480,6 +484,7 @@ impl Directories {
             directory,
             temporary: OnceLock::new(),
             virtual_disk: None,
+            cleaned_up: CancellationToken::new(),
             retention,
             #[cfg(feature = "docker")]
             docker,

@@ -40,8 +40,8 @@ use super::archive::snapshot::{CLOCK_TICK, Files, Reserve, Snapshot};
 use super::{Directories, STAGING, VolumeError, Volumes, archive};
 use crate::node::PauseError;
 
-/// How often a node pauses the pods before it gives up. A pause fails if a container happens to
-/// start or exit, or if something else writes to the files.
+/// How often a node pauses the pods before it gives up. A pause fails if the node or a container
+/// happens to start or exit, or if something else writes to the files.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY: Duration = Duration::from_secs(1);
 /// How often one pause copies the changes. A write that had already begun can spoil the first round.
@@ -105,6 +105,7 @@ impl Volumes {
             return Ok(request.await?);
         }
         let directories = self.directories(node)?;
+        directories.cleaned_up.cancelled().await;
         // Catch up first, because this member's view may not have the volumes' latest state yet.
         self.link.catch_up().await?;
         let mut local = BTreeMap::new();
@@ -237,10 +238,10 @@ impl Job {
         loop {
             attempts_left -= 1;
             match self.attempt(captured, reserve) {
-                Err(
-                    VolumeError::StillWritten
-                    | VolumeError::Pause(PauseError::Slow | PauseError::Runtime(_)),
-                ) if attempts_left > 0 => std::thread::sleep(RETRY),
+                Err(error @ VolumeError::Pause(PauseError::TooLong)) => return Err(error),
+                Err(VolumeError::StillWritten | VolumeError::Pause(_)) if attempts_left > 0 => {
+                    std::thread::sleep(RETRY);
+                }
                 outcome => return outcome,
             }
         }
