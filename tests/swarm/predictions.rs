@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use coracle_api::ObjectKey;
 use coracle_api::typed::Pod;
-use coracle_swarm::{MemberId, Propagation, Rng, TestCluster};
+use coracle_swarm::{MemberId, Propagation, Rng, Script, TestCluster};
 use coracle_why::{
     AuthorizedView, ClusterAddress, Members, Observations, WorkloadRisk, overview, risks_of_stop,
 };
@@ -86,7 +86,13 @@ impl Workload {
             Data::Replicated,
             Data::Replicated,
         ];
-        let seconds = pick(rng, &[Some(5), Some(86_400), None]);
+        let kind = pick(rng, &kinds);
+        // A brief toleration asks for an eviction, even of a pod that nothing replaces. The
+        // simulator's invariant knows only the evictions that the cluster decides.
+        let seconds = match kind {
+            Kind::Pod | Kind::StatefulSet => pick(rng, &[Some(86_400), None]),
+            _ => pick(rng, &[Some(5), Some(86_400), None]),
+        };
         let quirks = [
             Quirk::Toleration(seconds),
             Quirk::Toleration(seconds),
@@ -96,7 +102,6 @@ impl Workload {
             Quirk::DeletedSecret,
             Quirk::Budget,
         ];
-        let kind = pick(rng, &kinds);
         let data = pick(rng, &places);
         let quirk = pick(rng, &quirks);
         Self {
@@ -240,6 +245,8 @@ struct Run {
 impl Run {
     fn begin(seed: u64) -> Self {
         let mut c = TestCluster::members(3).seed(seed).build();
+        // Without a script, the pod of a Job would complete.
+        c.script("v1", Script::runs());
         c.install_machines_with_copies();
         // The machines have just joined, which would spread the replicas.
         c.run_for(secs(40));
@@ -259,9 +266,7 @@ impl Run {
             workload.create(&mut run.c, &run.node);
         }
         let pods: usize = run.workloads.iter().map(Workload::pods).sum();
-        let deadline = run.c.elapsed() + mins(1);
-        run.c
-            .run_until(|c| ready_pods(c) == pods || c.elapsed() > deadline);
+        run.c.run_for(secs(15));
         assert_eq!(ready_pods(&run.c), pods, "{}", run.describe());
         run.change_others("spec.taints=null");
         for name in run.names(|workload| workload.quirk == Quirk::DeletedSecret) {
@@ -328,8 +333,8 @@ impl Run {
 
     /// Waits for every failover, and checks which workloads have ended with the machine.
     fn check_ended(&mut self, predicted: &BTreeSet<String>) {
-        self.c.run_for(mins(2));
-        let ended = self.names(|workload| !self.is_elsewhere(workload, |pod| pod.is_ready()));
+        self.c.run_for(mins(1));
+        let ended = self.names(|workload| !self.is_elsewhere(workload, is_ready));
         assert_eq!(&ended, predicted, "{}", self.describe());
         let has_left_data =
             |it: &Workload| it.has_unfenced_data() && self.is_elsewhere(it, |_| true);
@@ -340,6 +345,10 @@ impl Run {
             self.describe()
         );
     }
+}
+
+fn is_ready(pod: Pod<'_>) -> bool {
+    pod.is_ready()
 }
 
 fn risks_in_status(view: &AuthorizedView<'_>) -> Vec<WorkloadRisk> {
