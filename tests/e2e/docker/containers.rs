@@ -744,7 +744,7 @@ fn a_container_is_probed_by_commands_and_over_its_network() {
     let probes = json!({
         "startupProbe": {"exec": {"command": ["/bin/test", "-f", "/started"]}, "periodSeconds": 1, "failureThreshold": 60},
         "readinessProbe": {"tcpSocket": {"port": 8080}, "periodSeconds": 1},
-        "livenessProbe": {"exec": {"command": ["/bin/sh", "-c", "echo no more; test ! -f /sick"]}, "periodSeconds": 1, "failureThreshold": 1},
+        "livenessProbe": {"exec": {"command": ["/bin/sh", "-c", "echo no more; test ! -f /sick"]}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 1},
         "lifecycle": {"postStart": {"exec": {"command": ["/bin/touch", "/started"]}}},
     });
     create(
