@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use coracle_api::cluster::ports::WORKER_PORTS_CONDITION;
 use coracle_api::phrases::CONTAINERS_FAIL;
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{self, FEATURE_REPLICATED_VOLUMES};
@@ -192,6 +193,11 @@ pub(crate) fn find(view: &AuthorizedView<'_>, node: Node<'_>) -> Finding {
     }
     if node.is_stopping() {
         return Finding::waiting(format!("Node {name} is stopping, and hands over its pods."));
+    }
+    let ports = node.status().conditions().of_type(WORKER_PORTS_CONDITION);
+    if ports.status() == "False" {
+        return Finding::failing(line(&format!("Node {name} {}.", ports.message())))
+            .detail("The node tries again every two seconds. The other nodes are not affected.");
     }
     if node.spec().unschedulable() {
         return Finding::waiting(format!("Node {name} is cordoned and accepts no new pods.")).run(

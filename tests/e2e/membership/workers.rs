@@ -2,6 +2,7 @@
 //! access to the cluster.
 
 use std::fs;
+use std::net::TcpListener;
 
 use serde_json::{Value, json};
 
@@ -18,6 +19,7 @@ tests! {
     the_disk_of_a_worker_has_only_the_secrets_of_its_pods_and_opens_nothing_after_the_removal: [Members(3)],
     a_worker_refuses_what_needs_a_full_member: [Kubectl, Members(3)],
     a_removed_worker_cannot_join_again_with_its_token: [Members(2)],
+    a_worker_is_failing_while_another_program_has_one_of_its_ports: [Members(2)],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -256,6 +258,32 @@ fn a_pod_on_a_worker_has_its_objects_the_api_services_policies_and_keys() {
     let command = desk.run(&["exec", "idle", "--", "idle"]);
     assert_eq!(command.code, Some(7), "{command:?}");
     desk.delete("pod/idle?gracePeriodSeconds=1");
+}
+
+fn a_worker_is_failing_while_another_program_has_one_of_its_ports() {
+    let desk = desk();
+    let shed = worker(&desk, "shed");
+    let taken = TcpListener::bind((shed.ip(), 30_080)).expect("the port is free");
+    desk.write(
+        "web.yaml",
+        &WEB.replace("NODE", "desk").replace("PORT", "30080"),
+    );
+    // An untrusted machine must not be able to fail a release.
+    desk.coracle(&["apply", "-f", "web.yaml", "--wait"]).ok();
+    let cause = "Node shed does not serve the Service default/desk, because it cannot open";
+    eventually("the status names the worker and the Service", || {
+        let status = desk.coracle(&["status"]);
+        let is_reported = status.code == Some(3) && status.stdout.contains(cause);
+        is_reported.then_some(()).ok_or(status)
+    });
+    drop(taken);
+    eventually("the cluster is healthy", || {
+        let status = desk.coracle(&["status"]);
+        (status.code == Some(0)).then_some(()).ok_or(status)
+    });
+    eventually("the worker serves the port", || {
+        http_get(&format!("{}:30080", shed.ip()), "/")
+    });
 }
 
 fn a_worker_survives_lost_members_new_keys_and_its_own_restart() {

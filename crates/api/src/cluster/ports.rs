@@ -5,6 +5,9 @@
 //! share two listeners, so those are reported on the member's Node. A condition is removed when
 //! its port opens, which means that nothing is written while all is well.
 //!
+//! A worker is not trusted to say that a Service fails, so it reports all ports of Services in one
+//! condition of its own Node.
+//!
 //! The status is `False`, with one exception. Several members on one address compete for a port,
 //! and clients are served if any of them wins. The others cannot tell who has the port, so their
 //! status is `Unknown` until all of them have failed.
@@ -17,6 +20,8 @@ use crate::{ObjectKey, Revision};
 
 /// Follows the node's name in the type of a Service's condition.
 const SERVICE_CONDITION_SUFFIX: &str = ".coracle.dev/PortsOpen";
+/// The type of the condition in which a worker's Node reports the ports of Services.
+pub const WORKER_PORTS_CONDITION: &str = "coracle.dev/ServicePorts";
 /// The reason for a port that belongs to an older Service.
 pub const PORT_ALREADY_TAKEN: &str = "PortAlreadyTaken";
 

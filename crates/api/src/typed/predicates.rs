@@ -29,6 +29,11 @@ impl<'a> AnyObject<'a> {
         FromJson::from_json(&self.0["kind"])
     }
 
+    /// The field `apiVersion`, which is missing wherever `kind` is.
+    pub fn api_version(self) -> &'a str {
+        FromJson::from_json(&self.0["apiVersion"])
+    }
+
     /// The field `metadata`.
     pub fn metadata(self) -> ObjectMeta<'a> {
         ObjectMeta(&self.0["metadata"])
@@ -90,6 +95,23 @@ impl<'a> Node<'a> {
             .addresses()
             .filter(move |address| address.r#type() == r#type)
             .map(super::NodeAddress::address)
+    }
+
+    /// The names of the runtime handlers that work on the node. Returns `None` for a node that has
+    /// no such list, as a fake one does.
+    pub fn runtime_handlers(self) -> Option<impl Iterator<Item = &'a str>> {
+        let handlers = self.0["status"]["runtimeHandlers"].as_array()?;
+        Some(handlers.iter().filter_map(|it| it["name"].as_str()))
+    }
+
+    /// The field `status.nodeInfo.machineID`.
+    pub fn machine_id(self) -> &'a str {
+        FromJson::from_json(&self.0["status"]["nodeInfo"]["machineID"])
+    }
+
+    /// The field `status.nodeInfo.bootID`.
+    pub fn boot_id(self) -> &'a str {
+        FromJson::from_json(&self.0["status"]["nodeInfo"]["bootID"])
     }
 }
 
@@ -268,6 +290,24 @@ impl Service<'_> {
         let selector = self.spec().selector();
         let selects = !selector.is_empty() && self.spec().r#type() != "ExternalName";
         selects.then(|| LabelSelector::from_map(selector.json()))
+    }
+
+    /// Whether the Service's selector matches a pod or a pod template of its namespace.
+    pub fn selects(self, pod: Pod<'_>) -> bool {
+        let labels = pod.metadata().labels();
+        let mut wanted = self.spec().selector().entries();
+        self.pod_selector().is_some() && wanted.all(|(key, value)| labels.get(key) == Some(value))
+    }
+
+    /// The ports at which clients outside the cluster connect: the node ports, or the Service's own
+    /// ports for a load balancer without any.
+    pub fn outside_ports(self) -> Vec<i64> {
+        let is_load_balancer = self.spec().r#type() == "LoadBalancer";
+        let outside = |port: ServicePort<'_>| match port.node_port() {
+            0 => is_load_balancer.then(|| port.port()),
+            node_port => Some(node_port),
+        };
+        self.spec().ports().filter_map(outside).collect()
     }
 }
 

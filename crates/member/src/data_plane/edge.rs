@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_credentials::tls;
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::ingress::{self, IngressOptions, IngressTls};
+use coracle_network::services::conditions::{self, Reporter};
 use coracle_network::{ListenPolicy, dns, services};
 use coracle_peers::lan::{Lan, host_name};
 
@@ -64,10 +65,14 @@ pub(super) async fn start(
             serving.map_err(|error| Error::tls(&error))?,
         );
     }
-    // A worker is not trusted to say that a Service fails.
-    if (has_ingress || settings.node_ports().is_some()) && !member.api.replica.is_worker {
+    if has_ingress || settings.node_ports().is_some() {
+        let reporter = if member.api.replica.is_worker {
+            Reporter::Worker
+        } else {
+            Reporter::FullMember
+        };
         let recording =
-            services::conditions::record(Arc::clone(&plane), opens, &process.open_ports);
+            conditions::record(Arc::clone(&plane), reporter, opens, &process.open_ports);
         member.spawn("the conditions of closed ports", recording);
     }
     #[cfg(target_os = "linux")]

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::cluster::ports::{
-    ClosedPort, Listeners, ingress_condition, node_of_condition, service_condition,
+    ClosedPort, Listeners, WORKER_PORTS_CONDITION, ingress_condition, node_of_condition,
+    service_condition,
 };
 use coracle_api::resources::{NODES, SERVICES};
 use coracle_api::typed::{Condition, Node, Service};
@@ -27,9 +28,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(100);
 const STATUS: Fields = Fields::Only(&[("status", Fields::All)]);
 
-/// Records the closed ports of a full member until it stops.
+/// Who reports, which decides where the ports of Services are reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reporter {
+    /// It adds a condition to each Service.
+    FullMember,
+    /// It may not write to Services, so it adds one condition to its Node.
+    Worker,
+}
+
+/// Records the closed ports of a member until it stops.
 pub fn record(
     plane: Arc<DataPlane>,
+    reporter: Reporter,
     opens: ListenPolicy,
     open: &OpenPorts,
 ) -> BoxFuture<'static, ()> {
@@ -47,8 +58,13 @@ pub fn record(
                 listeners = Listeners::default();
             }
             let mut check = Check::new(&plane, &view);
-            check.services(&listeners, is_leader);
-            check.ingress(&listeners);
+            match reporter {
+                Reporter::FullMember => {
+                    check.services(&listeners, is_leader);
+                    check.ingress(&listeners);
+                }
+                Reporter::Worker => check.worker(&listeners),
+            }
             let Check {
                 patches, found_any, ..
             } = check;
@@ -142,6 +158,45 @@ impl<'a> Check<'a> {
         }
     }
 
+    fn worker(&mut self, listeners: &Listeners) {
+        let Some(value) = self.own_node() else {
+            return;
+        };
+        let view = self.view;
+        let has_failed = |service: &ObjectKey, name: &str, node: Node<'_>| {
+            let service = view.object(service).map(|it| it.fields(STATUS));
+            let service = service.unwrap_or_default();
+            let of_service = Service(&service).status().conditions();
+            let of_node = node.status().conditions();
+            of_service.of_type(&service_condition(name)).exists()
+                || of_node.of_type(WORKER_PORTS_CONDITION).exists()
+        };
+        let services = listeners.services.iter().flat_map(|tried| &tried.closed);
+        let closed = services.filter_map(|(service, ports)| Some((service, ports.first()?)));
+        // The condition has room for one port, so prefer one that nobody serves.
+        let worst = closed.min_by_key(|(service, port)| {
+            self.may_be_served(port, |name, node| has_failed(service, name, node))
+        });
+        let described = worst.map(|(service, port)| ClosedPort {
+            message: format!(
+                "does not serve the Service {}/{}, because it {}",
+                service.namespace, service.name, port.message
+            ),
+            ..port.clone()
+        });
+        let own = Node(&value).status().conditions();
+        let change = self.change(
+            WORKER_PORTS_CONDITION,
+            own.of_type(WORKER_PORTS_CONDITION),
+            described.as_ref(),
+            |name, node| worst.is_some_and(|(service, _)| has_failed(service, name, node)),
+        );
+        if let Some(change) = change {
+            let path = format!("/api/v1/nodes/{}/status", self.plane.node);
+            self.patch(path, &[change]);
+        }
+    }
+
     /// Returns the patch that makes a condition true to its port, unless it is already.
     /// `has_failed` tells whether another node has reported the same port.
     fn change(
@@ -155,7 +210,7 @@ impl<'a> Check<'a> {
         let Some(closed) = closed else {
             return current.exists().then(|| removal(kind));
         };
-        let may_be_served = closed.is_in_use && self.has_neighbor(|name, it| !has_failed(name, it));
+        let may_be_served = self.may_be_served(closed, has_failed);
         let status = if may_be_served { "Unknown" } else { "False" };
         let is_current = current.status() == status && current.message() == closed.message;
         (!is_current).then(|| {
@@ -167,6 +222,15 @@ impl<'a> Check<'a> {
                 "lastTransitionTime": self.plane.api.now().wall.rfc3339(),
             })
         })
+    }
+
+    /// Whether the program that has a port may be another member with the same address.
+    fn may_be_served(
+        &self,
+        port: &ClosedPort,
+        has_failed: impl Fn(&str, Node<'_>) -> bool,
+    ) -> bool {
+        port.is_in_use && self.has_neighbor(|name, node| !has_failed(name, node))
     }
 
     /// Whether a ready node of another process has this node's address, and passes a test.
