@@ -94,6 +94,12 @@ impl PodData {
         places.max().unwrap_or(Place::Nowhere)
     }
 
+    /// Whether the pod writes to lasting files that a replacement could write to at the same time.
+    pub fn has_unfenced_writes(&self) -> bool {
+        let mut volumes = self.lasting();
+        volumes.any(|volume| volume.is_written && volume.place != Place::Replicated)
+    }
+
     /// Whether the pod must exit in good order before its node stops. That is so if it writes data,
     /// or has a replicated volume open, which stops with the node. An ephemeral volume counts,
     /// because the same pod finds it again when the node returns.

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use coracle_api::storage::data::{Place, PodData};
-use coracle_api::typed::Pod;
 use coracle_api::well_known::MOVING_ANNOTATION;
 use serde_json::json;
 
 use super::status::Counts;
+use crate::mobility::data_of;
 use crate::node::NodeHealth;
-use crate::object::{patch, uncached_value_of, warning};
+use crate::object::{patch, warning};
 use crate::pod::PodEntry;
 use crate::relocation::allowed_surge;
 use crate::workload::{Owner, min_ready};
@@ -53,24 +52,18 @@ pub(super) fn cancel(context: Context<'_>, set: &Owner<'_>) -> Vec<Action> {
 /// or on files that nothing fences. A node holds back its own pods in that case, but a replacement
 /// on another node could reach the same files through a NAS. A lost node confirms no exit.
 pub(super) fn awaits_exit(context: Context<'_>, set: &Owner<'_>, counts: &Counts) -> bool {
+    let is_unfenced = |entry: &PodEntry| data_of(context.view, &entry.object).has_unfenced_writes();
     let is_exiting = |entry: &PodEntry| {
         entry.is_terminating()
             && !entry.pod.is_terminal()
             && NodeHealth::under(context.view, &entry.object).is_some_and(|node| {
-                node.is_stopping || (node.ready == "True" && has_unfenced_files(context, entry))
+                node.is_stopping || (node.ready == "True" && is_unfenced(entry))
             })
     };
     counts.terminating > 0
         && counts.active < counts.desired
         && allowed_surge(context.view, set.object) == 0
         && pods(context, set).any(is_exiting)
-}
-
-fn has_unfenced_files(context: Context<'_>, entry: &PodEntry) -> bool {
-    let pod = uncached_value_of(&entry.object);
-    let data = PodData::of(Pod(&pod), |key| Some(context.view.object(key)?.value(None)));
-    let mut volumes = data.lasting();
-    volumes.any(|volume| volume.is_written && volume.place != Place::Replicated)
 }
 
 pub(super) fn pods<'a>(
