@@ -7,7 +7,8 @@ use coracle_api::typed::{ContainerState, ContainerStateRunning, ContainerStatus,
 use coracle_base::{Instant, Now, Timestamp};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeKind};
 
-use super::{Container, ContainerCheckpoint, PodView, Step, lost, reasons};
+use super::exit::lost;
+use super::{Container, ContainerCheckpoint, PodView, Step, reasons};
 use crate::context::Context;
 use crate::restart::RestartPolicy;
 use crate::spec::pod_spec::non_empty;
