@@ -2,6 +2,7 @@
 
 pub(crate) mod claims;
 pub(crate) mod component;
+pub(crate) mod members;
 pub(crate) mod plugins;
 pub(crate) mod replay;
 pub(crate) mod virtual_time;

@@ -71,6 +71,12 @@ pub fn is_worker(cluster: &Cluster) -> bool {
     cluster.server().replica.is_worker
 }
 
+/// Returns the members as this process's connections show them, without contacting any. Only
+/// [`Cluster::status`] says which losses they survive.
+pub fn connected_members(cluster: &Cluster) -> coracle_why::Members {
+    cluster.server().connected_members()
+}
+
 /// Like [`Cluster::shutdown`], but returns a message for everything that could not be saved. If
 /// a client has stopped the cluster, that client gets the messages instead.
 pub async fn shut_down(cluster: Cluster) -> Vec<String> {

@@ -391,26 +391,6 @@ impl Cluster {
         Err(Error::new(ErrorKind::NotFound, message))
     }
 
-    /// Returns the health of the members as this process sees it, without contacting them.
-    ///
-    /// A follower has no connection to workers, so it reports them as present.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder()
-    ///     .clock(ClusterClock::Virtual)
-    ///     .members(3)
-    ///     .start()
-    ///     .await?;
-    /// assert_eq!(cluster.member_health().items.len(), 3);
-    /// # Ok(()) }
-    /// ```
-    pub fn member_health(&self) -> coracle_why::Members {
-        self.server().member_health()
-    }
-
     /// Returns the reason why a member of this process failed, such as a disk error or unreadable
     /// data. A failed member has stopped, and so has the cluster if that was its only member.
     pub fn failure(&self) -> Option<&str> {

@@ -332,7 +332,7 @@ pub mod api {
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::wasmtime;
 
-/// The health of a cluster. See [`Cluster::status`] and [`Cluster::member_health`].
+/// The health of a cluster. See [`Cluster::status`].
 pub mod health {
     pub use coracle_why::{
         BackupState, Backups, BudgetUsage, Certificate, ClusterAddress, CopyRecord, CopyState,

@@ -81,8 +81,9 @@ impl ApiServer {
 }
 
 impl HttpServer {
-    /// Returns the members' health, judged only by the state of this member's connections.
-    pub fn member_health(&self) -> Members {
+    /// Returns the members' health, judged only by the state of this member's connections. Those do
+    /// not show the paths between the others, so the summary must not be shown to anybody.
+    pub fn connected_members(&self) -> Members {
         let own = self.origin.id;
         let (leader, voters) = self.replica.leader_and_voters();
         let mut records = self.api.member_records();
@@ -175,7 +176,7 @@ impl HttpServer {
     /// Returns the members' health after probing each one. A member that has just gone silent
     /// delays the result by two seconds.
     pub(crate) async fn probe_members(&self) -> Members {
-        let Members { own, items, .. } = self.member_health();
+        let Members { own, items, .. } = self.connected_members();
         let probes = items.into_iter().map(|member| async move {
             let report = self.api.peers.report(MemberId(member.id)).await;
             let lan = if member.id == own {

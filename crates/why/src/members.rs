@@ -194,7 +194,8 @@ impl Members {
         self.links.spare_voters(&self.items)
     }
 
-    /// Replaces this list with a newer one, and returns one line for each change.
+    /// Replaces this list with a newer one, and returns one line for each change of a member, a
+    /// warning or the leader.
     #[doc(hidden)]
     pub fn update(&mut self, mut newer: Self) -> Vec<String> {
         // A restarted member lists only itself until it hears from a leader. Members cannot be
@@ -228,9 +229,6 @@ impl Members {
             .iter()
             .filter(|before| newer.items.iter().all(|member| member.id != before.id));
         changes.extend(removed.map(|member| format!("Member {} was removed.", member.name)));
-        if newer.summary != self.summary {
-            changes.push(newer.summary.clone());
-        }
         changes.extend(
             newer
                 .warnings
@@ -360,7 +358,7 @@ mod tests {
         let mut changes = |roles: [Role; 3]| known.update(members(3, &roles)).join(" ");
         assert_eq!(
             changes([Follower, Follower, Unreachable]),
-            "Member kitchen is lost. If desk or laptop fails, the other pods keep running, but nothing can be changed."
+            "Member kitchen is lost."
         );
         assert_eq!(
             changes([Leader, Follower, Unreachable]),
@@ -369,11 +367,28 @@ mod tests {
         assert_eq!(changes([Leader, Follower, Unreachable]), "");
         assert_eq!(
             changes([Leader, Unreachable, Unreachable]),
-            "Member laptop is lost. No other member is reachable: pods keep running, but changes need 1 more voter."
+            "Member laptop is lost."
         );
         assert_eq!(
             changes([Leader, Follower, Follower]),
-            "Member laptop is back. Member kitchen is back. The cluster survives the loss of 1 voter. Member desk is now the leader."
+            "Member laptop is back. Member kitchen is back. Member desk is now the leader."
+        );
+    }
+
+    #[test]
+    fn the_summary_says_what_the_next_loss_does() {
+        let summary = |roles: [Role; 3]| members(3, &roles).summary;
+        assert_eq!(
+            summary([Leader, Follower, Follower]),
+            "The cluster survives the loss of 1 voter."
+        );
+        assert_eq!(
+            summary([Leader, Follower, Unreachable]),
+            "If desk or laptop fails, the other pods keep running, but nothing can be changed."
+        );
+        assert_eq!(
+            summary([Leader, Unreachable, Unreachable]),
+            "No other member is reachable: pods keep running, but changes need 1 more voter."
         );
     }
 

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use super::Internals as _;
+use crate::support::members::members_of;
 
 /// The names of the stored objects.
 const KEYS: &str = "keys";
@@ -222,7 +223,13 @@ async fn an_unreadable_revocation_list_refuses_all_certificates_until_the_keys_a
             .unwrap_err()
             .contains(REMEDY)
     );
-    assert!(cluster.member_health().warnings.concat().contains(REMEDY));
+    assert!(
+        members_of(&cluster)
+            .await
+            .warnings
+            .concat()
+            .contains(REMEDY)
+    );
 
     // Neither write may start a new list, which would lack Jane.
     let refusal = send_as(&cluster, &admin, "POST /coracle/v1/users/revoke?name=joe")
@@ -246,7 +253,7 @@ async fn an_unreadable_revocation_list_refuses_all_certificates_until_the_keys_a
     send_as(&cluster, &certificate(&cluster, "joe"), NAMESPACES)
         .await
         .unwrap();
-    assert_eq!(cluster.member_health().warnings, [""; 0]);
+    assert_eq!(members_of(&cluster).await.warnings, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]

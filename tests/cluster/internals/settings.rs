@@ -8,6 +8,7 @@ use coracle_store::{Transaction, Write};
 use serde_json::json;
 
 use super::Internals as _;
+use crate::support::members::members_of;
 
 #[tokio::test(start_paused = true)]
 async fn unreadable_settings_admit_no_privileged_pod_until_they_are_set_again() {
@@ -40,8 +41,8 @@ async fn unreadable_settings_admit_no_privileged_pod_until_they_are_set_again() 
     let refusal = cluster.apply(POD).await.unwrap_err().to_string();
     assert!(refusal.contains("violates PodSecurity"), "{refusal}");
     assert!(
-        cluster
-            .member_health()
+        members_of(&cluster)
+            .await
             .warnings
             .concat()
             .contains("`coracle settings`")
@@ -49,5 +50,5 @@ async fn unreadable_settings_admit_no_privileged_pod_until_they_are_set_again() 
     let change = ChangeSettings::parse(br#"{"podSecurity": "privileged"}"#).unwrap();
     server.replica.update(change).await.unwrap();
     cluster.apply(POD).await.unwrap();
-    assert_eq!(cluster.member_health().warnings, [""; 0]);
+    assert_eq!(members_of(&cluster).await.warnings, [""; 0]);
 }

@@ -7,6 +7,7 @@ use coracle::api::{Method, Request, UserInfo};
 use coracle_why::{Explanation, Verdict};
 
 use super::{apply_and_settle, builder, fetch_json, object, pod, spec, why, with_guests, workload};
+use crate::support::members::members_of;
 
 /// Runs for a minute, prints an error and exits with 1.
 const TIRING: &[u8] = br#"(module
@@ -115,7 +116,7 @@ async fn an_eviction_from_a_lost_member_outlasts_a_change_of_leader() {
     let cluster = builder().members(3).nodes(1).image("idle:1", super::IDLE);
     let cluster = cluster.start().await.unwrap();
     let toleration = "{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 1}";
-    let lost = cluster.member_health().items[2].name.clone();
+    let lost = members_of(&cluster).await.items[2].name.clone();
     let term = format!("{{key: kubernetes.io/hostname, operator: In, values: [{lost}]}}");
     let preference = format!("{{weight: 100, preference: {{matchExpressions: [{term}]}}}}");
     let placement = format!(
@@ -129,7 +130,7 @@ async fn an_eviction_from_a_lost_member_outlasts_a_change_of_leader() {
     cluster.member(3).start().await.unwrap();
     tokio::time::sleep(Duration::from_secs(30)).await;
 
-    let leader = cluster.member_health().leader.unwrap();
+    let leader = members_of(&cluster).await.leader.unwrap();
     cluster.member(leader).kill();
     tokio::time::sleep(Duration::from_secs(10)).await;
     let found = why(&cluster, "deploy").await;

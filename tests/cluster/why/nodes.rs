@@ -10,6 +10,7 @@ use super::{
     CLAIM, apply_and_settle, assert_fails, builder, fetch_json, object, pod, why, why_pod,
     with_guests,
 };
+use crate::support::members::members_of;
 
 #[tokio::test(start_paused = true)]
 async fn no_node_and_no_matching_node_are_distinguished() {
@@ -26,7 +27,7 @@ async fn no_node_and_no_matching_node_are_distinguished() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_member_explains_its_pods_also_without_a_majority() {
     let cluster = with_guests().members(3).start().await.unwrap();
-    let node = cluster.member_health().items[2].name.clone();
+    let node = members_of(&cluster).await.items[2].name.clone();
     let place = format!(
         "nodeSelector: {{kubernetes.io/hostname: {node}, node-role.kubernetes.io/control-plane: ''}}"
     );

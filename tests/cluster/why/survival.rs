@@ -11,6 +11,7 @@ use serde_json::json;
 use super::{
     CLAIM, apply_and_settle, fetch_json, object, pod, spec, with_guests, with_scripts, workload,
 };
+use crate::support::members::members_of;
 
 const IDLE: &str = "image: 'idle:1'";
 /// Each node has room for one such container.
@@ -30,7 +31,7 @@ async fn three_with(manifests: [&str; 3]) -> Cluster {
     let class = object("scheduling.k8s.io/v1/PriorityClass", "value: 9");
     apply_and_settle(&cluster, &class.replace("web", "high")).await;
     let nodes = Api::<Node>::all(cluster.client());
-    let members = cluster.member_health().items;
+    let members = members_of(&cluster).await.items;
     let slot = json!({"example.com/slot": "1"});
     let room = Patch::Merge(json!({"status": {"capacity": slot, "allocatable": slot}}));
     for member in &members {
@@ -54,7 +55,7 @@ async fn three_with(manifests: [&str; 3]) -> Cluster {
 
 /// Returns a line for each risk of losing a member.
 async fn prediction(cluster: &Cluster, member: usize) -> Vec<String> {
-    let node = cluster.member_health().items[member - 1].name.clone();
+    let node = members_of(cluster).await.items[member - 1].name.clone();
     let risks = status(cluster).await.workload_risks.into_iter();
     let mut lines: Vec<String> = risks
         .filter(|risk| risk.node == node)

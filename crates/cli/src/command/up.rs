@@ -1,5 +1,6 @@
 //! `coracle up`: starts a cluster, applies manifests, shows their progress and keeps running.
 
+mod announce;
 mod running;
 
 use std::fs;
@@ -62,8 +63,6 @@ const TOKEN_TTL_SECONDS: u64 = 24 * 3600;
 /// The file in the data directory that stores that token. It admits machines, so only the user may
 /// read it.
 const TOKEN_FILE: &str = "invitation.token";
-/// How often the connections to the other members are checked.
-const MEMBER_HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often `up` reads the list of members.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -603,7 +602,7 @@ async fn serve(
     let mut stop = std::pin::pin!(stop);
     let following = follow_cluster(cluster, &path, written.clone(), &entry, &owner);
     let mut announcing =
-        std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following) });
+        std::pin::pin!(async { _ = tokio::join!(announce::members(cluster), following) });
     let work = async {
         let applied = async {
             import(&connection, manifests).await?;
@@ -670,7 +669,7 @@ async fn serve_as_worker(
     }
     tokio::select! {
         () = stop_signal(cluster, interrupt) => {}
-        () = announce_members(cluster) => {}
+        () = announce::members(cluster) => {}
     }
     stopped(cluster, data_dir)
 }
@@ -694,18 +693,6 @@ fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> 
             written.map(|written| written.context.as_str()),
             file.as_deref(),
         ),
-    }
-}
-
-/// Prints a line when a member joins, is lost or returns, when the leader changes, and when quorum
-/// is lost or regained. Never returns.
-async fn announce_members(cluster: &Cluster) {
-    let mut known = cluster.member_health();
-    loop {
-        tokio::time::sleep(MEMBER_HEALTH_INTERVAL).await;
-        for line in known.update(cluster.member_health()) {
-            print_line(&line);
-        }
     }
 }
 
