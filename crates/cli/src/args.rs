@@ -667,7 +667,8 @@ pub(crate) struct Settings {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Kubeconfig {
-    /// The ID, name or address of the member to use. Defaults to the current one
+    /// The ID, name or address of the member to use, or the cluster's shared address or name.
+    /// Defaults to the current server
     #[arg(long, value_name = "MEMBER")]
     pub(crate) server: Option<String>,
     /// Print a kubeconfig for this cluster alone instead of changing any file

@@ -232,6 +232,20 @@ fn check_api(machines: &Machines, host: &str, address: &str) {
     machines.until_prints(VISITOR, &curl, "ok");
 }
 
+/// Checks that a new user's kubeconfig names the shared address, and that the administrator's can.
+fn check_kubeconfigs(machines: &Machines) {
+    for command in [
+        "coracle user add joe --namespace default --output -".to_owned(),
+        format!("coracle kubeconfig --print --server {ADDRESS}"),
+    ] {
+        let kubeconfig = machines.run(0, &command).ok();
+        let server = kubeconfig.lines().find(|line| line.contains("server:"));
+        assert!(server.unwrap().contains(ADDRESS), "{command}: {server:?}");
+        machines.homes[VISITOR].write("given.kubeconfig", &kubeconfig);
+        machines.until_prints(VISITOR, "coracle list --kubeconfig given.kubeconfig", "web");
+    }
+}
+
 fn a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted() {
     let machines = Machines::new();
     machines.serve_web();
@@ -249,6 +263,7 @@ fn a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted() {
     set(ADDRESS).ok();
     eventually("the Ingress answers", || machines.visit(ADDRESS, 80));
     check_api(&machines, ADDRESS, ADDRESS);
+    check_kubeconfigs(&machines);
     machines.until_prints(1, "coracle list", &format!("{ADDRESS}:{WEB}"));
     // The cluster's own use of the address is no conflict.
     set(ADDRESS).ok();

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use coracle::Applied;
 use coracle_routes::table::{GetAddress, TrustNetwork};
-use coracle_routes::types::ClusterAddress;
+use coracle_routes::types::{ClusterAddress, Member};
 
 use super::list::outside_ports;
 use super::object::Object;
@@ -17,6 +17,27 @@ pub(super) async fn of(connection: &Connection) -> ClusterAddress {
         .call(GetAddress, &(), &())
         .await
         .unwrap_or_default()
+}
+
+/// The full members serve the API on different ports, so no URL reaches it on all of them.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the members listen on different ports, so the API has no fixed port at {host}; \
+     give all of them the same port with `--listen`"
+)]
+pub(super) struct DifferentPorts {
+    host: String,
+}
+
+/// Returns the URL of the API at a host that may lead to any full member, as the shared address and
+/// the cluster's name do.
+pub(super) fn server_at(host: &str, members: &[Member]) -> Result<String, DifferentPorts> {
+    let servers = super::members::servers(members);
+    let mut ports = servers.iter().filter_map(|it| it.rsplit(':').next());
+    match ports.next() {
+        Some(port) if ports.all(|other| other == port) => Ok(format!("https://{host}:{port}")),
+        _ => Err(DifferentPorts { host: host.into() }),
+    }
 }
 
 /// Prints where the Services of a manifest are, if the cluster has a shared address or a name.

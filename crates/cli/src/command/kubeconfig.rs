@@ -1,8 +1,8 @@
-//! `coracle kubeconfig`: selects the member that kubectl talks to. A kubeconfig names only one
+//! `coracle kubeconfig`: selects the server that kubectl talks to. A kubeconfig names only one
 //! server, so the full list is stored alongside it.
 
 use anyhow::{Result, bail};
-use coracle_routes::types::Member;
+use coracle_routes::types::{ClusterAddress, Member};
 
 use crate::args::Kubeconfig;
 use crate::connection::{self, Connection};
@@ -15,7 +15,8 @@ pub(crate) async fn run(args: Kubeconfig) -> Result<()> {
     let members = super::members::read(&connection).await?;
     entry.servers = super::members::servers(&members);
     if let Some(server) = &args.server {
-        entry.server = find(&members, server)?;
+        let cluster = super::address::of(&connection).await;
+        entry.server = find(&cluster, &members, server)?;
         if !Connection::to_one(&entry)?.is_ready().await {
             print_line(&format!("{} is not responding.", entry.server));
         }
@@ -35,11 +36,16 @@ pub(crate) async fn run(args: Kubeconfig) -> Result<()> {
     Ok(())
 }
 
-/// Returns the server URL of the member with this ID, name or address.
-fn find(members: &[Member], requested: &str) -> Result<String> {
+/// Returns the server URL for the cluster's shared address or name, or for the member with this ID,
+/// name or address.
+fn find(cluster: &ClusterAddress, members: &[Member], requested: &str) -> Result<String> {
     let address = requested
         .trim_start_matches("https://")
         .trim_end_matches('/');
+    let mut shared = cluster.address.iter().chain(&cluster.name);
+    if let Some(shared) = shared.find(|it| *it == host(address).unwrap_or(address)) {
+        return Ok(super::address::server_at(shared, members)?);
+    }
     let named = |member: &&Member| {
         requested.parse::<u64>().is_ok_and(|id| member.id == id)
             || member.name == requested
@@ -70,14 +76,25 @@ fn host(address: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_member_is_found_by_id_name_or_address() {
-        let member = |id, name: &str, addresses: &[&str]| Member {
+    fn member(id: u64, name: &str, addresses: &[&str]) -> Member {
+        Member {
             id,
             name: name.into(),
             addresses: addresses.iter().map(ToString::to_string).collect(),
             ..Member::default()
-        };
+        }
+    }
+
+    fn cluster() -> ClusterAddress {
+        ClusterAddress {
+            name: Some("coracle-1.local".into()),
+            address: Some("192.0.2.50".into()),
+            holder: Some(1),
+        }
+    }
+
+    #[test]
+    fn a_server_is_found_by_id_name_or_address() {
         let members = [
             member(1, "desk", &["192.0.2.1:6443"]),
             member(2, "laptop", &["192.0.2.2:6443", "198.51.100.2:6443"]),
@@ -87,14 +104,23 @@ mod tests {
             ("laptop", "https://192.0.2.2:6443"),
             ("198.51.100.2", "https://198.51.100.2:6443"),
             ("https://192.0.2.2:6443/", "https://192.0.2.2:6443"),
+            ("192.0.2.50", "https://192.0.2.50:6443"),
+            ("https://192.0.2.50:6443", "https://192.0.2.50:6443"),
+            ("coracle-1.local", "https://coracle-1.local:6443"),
         ] {
-            assert_eq!(find(&members, requested).unwrap(), server);
+            assert_eq!(find(&cluster(), &members, requested).unwrap(), server);
         }
-        assert!(
-            find(&members, "phone")
-                .unwrap_err()
-                .to_string()
-                .contains("no member is named")
-        );
+        let unknown = find(&cluster(), &members, "phone").unwrap_err();
+        assert!(unknown.to_string().contains("no member is named"));
+    }
+
+    #[test]
+    fn the_shared_address_is_refused_if_the_members_listen_on_different_ports() {
+        let members = [
+            member(1, "desk", &["192.0.2.1:6443"]),
+            member(2, "laptop", &["192.0.2.2:7443"]),
+        ];
+        let refused = find(&cluster(), &members, "192.0.2.50").unwrap_err();
+        assert!(refused.to_string().contains("different ports"), "{refused}");
     }
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::args::{UserAdd, UserCommand};
 use crate::connection::{self, Connection, Selected, encode};
-use crate::kubeconfig;
+use crate::kubeconfig::{self, Entry};
 use crate::output::Destination;
 use crate::terminal::{note, print_line};
 
@@ -54,7 +54,11 @@ async fn add(add: UserAdd) -> Result<()> {
             "the name of a namespace's admin is part of a RoleBinding's name, and may not contain '/' or '%'"
         );
     }
-    let Selected { entry, connection } = connection::select(&add.selector).await?;
+    let Selected {
+        mut entry,
+        connection,
+    } = connection::select(&add.selector).await?;
+    prefer_shared_address(&connection, &mut entry).await?;
     // The private key is generated here and never sent to the server.
     let request = coracle::cli::CertificateRequest::generate()?;
     let body = UserRequest {
@@ -83,6 +87,22 @@ async fn add(add: UserAdd) -> Result<()> {
         output.report(
             "A user that may create pods can access the nodes' files. `--namespace NAME` gives the user a namespace that forbids that.",
         );
+    }
+    Ok(())
+}
+
+/// Points a kubeconfig at the shared address, if there is one. kubectl tries only one server, and
+/// that address outlives every machine.
+async fn prefer_shared_address(connection: &Connection, entry: &mut Entry) -> Result<()> {
+    let Some(address) = super::address::of(connection).await.address else {
+        return Ok(());
+    };
+    let members = super::members::read(connection).await?;
+    // Coracle's own commands fall back to these while nobody holds the address.
+    entry.servers = super::members::servers(&members);
+    match super::address::server_at(&address, &members) {
+        Ok(server) => entry.server = server,
+        Err(ports) => note(&format!("the kubeconfig names {}: {ports}", entry.server)),
     }
     Ok(())
 }
