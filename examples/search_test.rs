@@ -7,7 +7,8 @@
 
 use std::time::Instant;
 
-use coracle::{Cluster, Search};
+use coracle::Cluster;
+use coracle::testing::Search;
 use kube::CustomResourceExt as _;
 
 use self::operator::{Bug, Website, WebsiteSpec};
@@ -58,7 +59,7 @@ fn has_flag(flag: &str) -> bool {
     std::env::args().any(|argument| argument == flag)
 }
 
-fn main() -> Result<(), coracle::SearchFailure> {
+fn main() -> Result<(), coracle::testing::SearchFailure> {
     let mut correct = search(None);
     if !has_flag("--one-thread") {
         // Zero stands for one thread per CPU.
@@ -92,7 +93,7 @@ fn main() -> Result<(), coracle::SearchFailure> {
 
 #[cfg(test)]
 mod tests {
-    use coracle::Effect;
+    use coracle::testing::Effect;
 
     use super::*;
 
@@ -100,7 +101,11 @@ mod tests {
     #[track_caller]
     fn finds(bug: Bug, effect: Effect, problem: &str) {
         let failure = search(Some(bug)).run().unwrap_err();
-        let effects: Vec<_> = failure.plan().iter().map(coracle::Fault::effect).collect();
+        let effects: Vec<_> = failure
+            .plan()
+            .iter()
+            .map(coracle::testing::Fault::effect)
+            .collect();
         assert_eq!(effects, [effect], "{failure}");
         assert_eq!(failure.problems().len(), 1, "{failure}");
         assert!(failure.problems()[0].starts_with(problem), "{failure}");

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coracle::{Cluster, ClusterBuilder, ClusterClock, Script};
+use coracle::testing::Script;
+use coracle::{Cluster, ClusterBuilder, ClusterClock};
 use k8s_openapi::api::core::v1::Pod;
 
 const HELLO: &[u8] = include_bytes!("../hello.wasm");

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use coracle::Cluster;
-use coracle::api::{Request, UserInfo};
+use coracle_api::{Request, UserInfo};
 use serde_json::json;
 
 use crate::objects::{get, post, send};
+use crate::requests::SendRequest as _;
 use crate::{Report, Target};
 
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use coracle::Cluster;
-use coracle::api::{Method, Request, UserInfo};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
 use crate::client::{self, Reads, Version, Work};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::Cluster;
-use coracle::api::{Method, Request, UserInfo};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::json;
 
 use crate::objects::{PODS, create_pods, post, send, until_count, until_gone};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use coracle::Cluster;
-use coracle::api::{Method, Request, UserInfo};
+use coracle_api::{Method, Request, UserInfo};
 
 use crate::objects::{PODS, deployment, post, send, until_count};
 use crate::report::{CpuTime, median, timed};

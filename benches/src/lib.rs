@@ -32,6 +32,8 @@ mod load;
 mod objects;
 mod program;
 mod report;
+#[path = "../../tests/cluster/support/requests.rs"]
+mod requests;
 mod rounds;
 
 pub use report::{Report, Target};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use coracle::Cluster;
-use coracle::api::Request;
+use coracle_api::Request;
 use serde_json::json;
 
 use crate::client::{self, Reads, Version, Work};

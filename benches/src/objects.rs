@@ -4,9 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use coracle::Cluster;
-use coracle::api::{Method, Request, Response, UserInfo};
+use coracle_api::{Method, Request, Response, UserInfo};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
+
+use crate::requests::SendRequest as _;
 
 /// The number of requests in flight.
 const CONCURRENCY: usize = 256;

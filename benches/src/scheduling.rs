@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::Cluster;
-use coracle::api::{Method, Request, UserInfo};
+use coracle_api::{Method, Request, UserInfo};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coracle::{Cluster, ClusterBuilder, ClusterClock, ClusterResult, Condition, Fault, Script};
+use coracle::testing::{Fault, Script};
+use coracle::{Cluster, ClusterBuilder, ClusterClock, ClusterResult, Condition};
 use databases::Database;
 use kube::CustomResourceExt as _;
 use tokio::time::{Instant, sleep};
@@ -61,7 +62,7 @@ async fn a_slow_server_comes_back_after_a_crash() -> ClusterResult<()> {
         .await?;
 
     let crashed_at = Instant::now();
-    cluster.crash_pod("shop-0")?;
+    cluster.faults().crash_pod("shop-0")?;
     cluster
         .wait_for("statefulset/shop", "availableReplicas=0", MINUTE)
         .await?;
@@ -79,12 +80,12 @@ async fn the_operator_outlives_a_partition_and_the_loss_of_its_member() -> Clust
     let _operator = cluster.controller("operator", databases::run);
 
     // With member 1 dead and the other two cut off from each other, there is no majority.
-    cluster.partition(2, 3);
+    cluster.faults().partition(2, 3);
     cluster.member(1).kill();
     sleep(MINUTE).await;
 
     // Members 2 and 3 elect a leader once they can talk again.
-    cluster.repair(2, 3);
+    cluster.faults().repair(2, 3);
     sleep(MINUTE).await;
 
     cluster.apply(SHOP).await?;

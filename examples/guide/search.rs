@@ -1,6 +1,7 @@
 //! tests/search.rs: the life of a Database, under every fault.
 
-use coracle::{Cluster, Search};
+use coracle::Cluster;
+use coracle::testing::Search;
 use databases::Database;
 use kube::CustomResourceExt as _;
 

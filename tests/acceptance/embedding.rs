@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ErrorKind};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
+
+use crate::support::requests::SendRequest as _;
 
 const SHORT: Duration = Duration::from_millis(50);
 

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::function::Context;
 use coracle::{Cluster, ClusterBuilder, ClusterClock};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 mod services;

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use coracle::Cluster;
-use coracle::api::{Method, Request, UserInfo};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::json;
 
+use crate::support::requests::SendRequest as _;
 use crate::support::virtual_time::{
     REAL_TIME_MAX, apply, deployment, pods, read, status, virtual_cluster,
 };

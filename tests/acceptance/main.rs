@@ -18,6 +18,7 @@ mod swarm;
 mod support {
     pub(crate) mod claims;
     pub(crate) mod plugins;
+    pub(crate) mod requests;
     pub(crate) mod virtual_time;
     pub(crate) mod waiting;
 }

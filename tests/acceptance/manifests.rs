@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use coracle::api::{Method, Reason, Request, UserInfo};
-use coracle::cli::InProcessClient;
-use coracle::{
-    ApplyOptions, ApplyOutcome, Cluster, ClusterClock, Condition, ErrorKind, Manifest, Script,
-};
+use coracle::testing::Script;
+use coracle::{ApplyOptions, ApplyOutcome, Cluster, ClusterClock, Condition, ErrorKind, Manifest};
+use coracle_api::{Method, Reason, Request, UserInfo};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
+
+use crate::support::requests::SendRequest as _;
 
 mod annotations;
 mod prune;
@@ -98,8 +98,8 @@ async fn read(cluster: &Cluster, path: &str) -> Option<Value> {
 }
 
 async fn send(cluster: &Cluster, request: http::request::Builder, body: &str) -> (u16, String) {
-    let request = request.body(body.to_owned().into()).unwrap();
-    let response = InProcessClient::new(cluster).send(request).await;
+    let request = request.body(body.to_owned()).unwrap();
+    let response = cluster.api().send(request).await;
     let code = response.status().as_u16();
     (
         code,

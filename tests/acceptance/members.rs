@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use coracle::api::{Method, Request, Response, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind};
+use coracle_api::{Method, Request, Response, UserInfo};
 use serde_json::json;
 
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::component::CallErrorKind;
 use coracle::plugin::{Instances, Plugin, PluginErrorKind};
 use coracle::{ErrorKind, PodSecurityLevel};
+use coracle_api::{Method, Request, UserInfo};
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::support::plugins::*;
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 #[test]

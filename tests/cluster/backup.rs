@@ -4,14 +4,15 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use coracle::api::{Method, Request, Response, UserInfo};
 use coracle::function::Context;
 use coracle::{
     BackupKey, Cluster, ClusterBuilder, ErrorKind, inspect_backup, recover, restore_backup,
 };
+use coracle_api::{Method, Request, Response, UserInfo};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";

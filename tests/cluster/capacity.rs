@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::function::Context;
 use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
+
+use crate::support::requests::SendRequest as _;
 
 const TIMEOUT: Duration = Duration::from_mins(2);
 const PORT: u16 = 80;

@@ -10,18 +10,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::component::{
     Call, CallError, CallErrorKind, Caller, ComponentClient, HasCaller, Interface,
 };
 use coracle::wasmtime::component::{Resource, Val};
 use coracle::{Cluster, ClusterBuilder, ClusterClock};
+use coracle_api::{Method, Request, UserInfo};
 use coracle_test_targets::needs_wasm_targets;
 use serde_json::{Value, json};
 
 use self::plugin::Plugin;
 use self::plugin::test::plugin::host;
 use crate::support::component::component;
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 mod plugin {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition, Fault, TestClient};
+use coracle::testing::{Fault, TestClient};
+use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition};
 use futures_util::StreamExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{ListParams, ObjectMeta, Patch, PatchParams, PostParams};
@@ -378,17 +379,17 @@ async fn a_partitioned_leader_is_replaced_and_catches_up_after_the_repair() {
         cluster.member(3).lead().await.unwrap();
         for other in [1, 2] {
             if is_oneway {
-                cluster.partition_oneway(other, 3);
+                cluster.faults().partition_oneway(other, 3);
             } else {
-                cluster.partition(other, 3);
+                cluster.faults().partition(other, 3);
             }
         }
         sleep(10 * SECOND).await;
         set(&cluster, 1).await;
         let isolated = maps(cluster.member(3).client().unwrap());
         assert!(cluster.leader() != Some(3) && isolated.get("a").await.is_err());
-        cluster.repair(1, 3);
-        cluster.repair(2, 3);
+        cluster.faults().repair(1, 3);
+        cluster.faults().repair(2, 3);
         sleep(5 * SECOND).await;
         isolated.get("a").await.unwrap();
     }
@@ -403,7 +404,7 @@ async fn a_pod_crashes_is_evicted_and_leaves_a_failed_node() {
         .await
         .unwrap();
     let first = only_pod(&cluster).await.name_any();
-    cluster.crash_pod(&first).unwrap();
+    cluster.faults().crash_pod(&first).unwrap();
     sleep(MINUTE).await;
     let status = only_pod(&cluster)
         .await
@@ -421,10 +422,11 @@ async fn a_pod_crashes_is_evicted_and_leaves_a_failed_node() {
         (1, true, 137)
     );
 
-    cluster.evict_pod(&first).await.unwrap();
+    cluster.faults().evict_pod(&first).await.unwrap();
     sleep(MINUTE).await;
     assert!(
         cluster
+            .faults()
             .crash_pod(&first)
             .unwrap_err()
             .to_string()
@@ -432,13 +434,13 @@ async fn a_pod_crashes_is_evicted_and_leaves_a_failed_node() {
     );
 
     let node = only_pod(&cluster).await.spec.unwrap().node_name.unwrap();
-    cluster.fail_node(&node).await.unwrap();
+    cluster.faults().fail_node(&node).await.unwrap();
     sleep(7 * MINUTE).await;
     assert_ne!(
         only_pod(&cluster).await.spec.unwrap().node_name.unwrap(),
         node
     );
-    cluster.recover_node(&node).await.unwrap();
+    cluster.faults().recover_node(&node).await.unwrap();
     cluster
         .wait_for(&format!("node/{node}"), Condition::Ready, MINUTE)
         .await
@@ -458,13 +460,14 @@ async fn a_pod_of_a_real_node_crashes_but_that_node_fails_only_with_its_member()
         .wait_for("pod/web", "phase=Running", MINUTE)
         .await
         .unwrap();
-    cluster.crash_pod("default/web").unwrap();
+    cluster.faults().crash_pod("default/web").unwrap();
     cluster
         .wait_for("pod/web", "phase=Failed", MINUTE)
         .await
         .unwrap();
     assert!(
         cluster
+            .faults()
             .fail_node("coracle")
             .await
             .unwrap_err()
@@ -477,7 +480,7 @@ async fn a_pod_of_a_real_node_crashes_but_that_node_fails_only_with_its_member()
 async fn a_jump_of_the_wall_clock_ends_a_deadline_and_may_go_back() {
     let cluster = builder()
         .fake_nodes(1)
-        .script("endless", coracle::Script::runs())
+        .script("endless", coracle::testing::Script::runs())
         .start()
         .await
         .unwrap();
@@ -486,11 +489,11 @@ async fn a_jump_of_the_wall_clock_ends_a_deadline_and_may_go_back() {
     cluster.apply(job).await.unwrap();
     sleep(SECOND).await;
     let before = cluster.now();
-    cluster.set_time(before + 120 * MINUTE).unwrap();
+    cluster.faults().set_time(before + 120 * MINUTE).unwrap();
     cluster
         .wait_for("job/slow", "Failed", MINUTE)
         .await
         .unwrap();
-    cluster.set_time(before).unwrap();
+    cluster.faults().set_time(before).unwrap();
     assert_eq!(cluster.now(), before);
 }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterClock};
+use coracle_api::{Method, Request, UserInfo};
 use coracle_test_targets::needs_wasm_targets;
 use serde_json::{Value, json};
 
 use crate::support::component::component;
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 const IMAGE: &str = "example.com/keys:1";

@@ -16,10 +16,10 @@ mod tenants;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::component::{CallError, CallErrorKind, Caller, HasCaller, Interface};
 use coracle::plugin::{FileAccess, Instances, Plugin, PluginBuilder, PluginErrorKind};
 use coracle::{Cluster, ClusterClock, PodSecurityLevel};
+use coracle_api::{Method, Request, UserInfo};
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::{Value, json};

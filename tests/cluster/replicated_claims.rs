@@ -1,10 +1,10 @@
 //! Claims of the class `replicated`, written by a real guest, with default settings.
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::function::Context;
 use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition, ErrorKind};
 use coracle_api::json::items;
 use coracle_api::typed::PersistentVolume;
+use coracle_api::{Method, Request, UserInfo};
 use coracle_test_targets::needs_wasm_targets;
 use coracle_volume::placement::NodeState;
 use coracle_volume::{ReplicatedVolume, placement_annotations};
@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::support::claims::*;
 use crate::support::component::component;
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 fn members(count: u64) -> ClusterBuilder {
@@ -49,13 +50,13 @@ async fn a_writer_that_was_cut_off_returns_to_the_writes_of_its_successor() {
     }
     until_served(&cluster, "first", TIMEOUT).await;
     for other in &others {
-        cluster.partition(old, *other);
+        cluster.faults().partition(old, *other);
     }
     until_runs_on(&cluster, |member| member != old).await;
     until_served(&cluster, "first", TIMEOUT).await;
     add(&cluster, "second").await;
     for other in &others {
-        cluster.repair(old, *other);
+        cluster.faults().repair(old, *other);
     }
     drain_to(&cluster, old).await;
     until_served(&cluster, "first second", TIMEOUT).await;

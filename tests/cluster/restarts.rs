@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::function::Context;
 use coracle::{ApplyOptions, Cluster, ClusterBuilder, ClusterClock, Condition, ErrorKind};
+use coracle_api::{Method, Request, UserInfo};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 const TIMEOUT: Duration = Duration::from_mins(2);

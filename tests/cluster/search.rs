@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use coracle::{Cluster, Effect, Search};
+use coracle::Cluster;
+use coracle::testing::{Effect, Search};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -274,7 +275,7 @@ fn only_a_continuous_invariant_sees_a_passing_state() {
             ownerless_key(map, client).await
         })
     };
-    let holds = |objects: &coracle::Objects<'_>| {
+    let holds = |objects: &coracle::testing::Objects<'_>| {
         objects
             .get::<ConfigMap>("a")
             .is_none_or(|map| map.data.is_none())
@@ -354,7 +355,7 @@ fn a_step_that_needs_the_work_of_a_held_controller_is_not_reported() {
         1
     );
     let fails = search(ownerless_key).step("evict", async |cluster| {
-        Ok(cluster.evict_pod("web").await?)
+        Ok(cluster.faults().evict_pod("web").await?)
     });
     assert_eq!(
         fails.run().unwrap_err().problems(),

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use coracle::function::Context;
 use coracle::simulation::{CheckResult, Detail, FaultKind, Finding, Simulation, SimulationError};
-use coracle::{Cluster, ClusterBuilder, TraceKind};
+use coracle::testing::TraceKind;
+use coracle::{Cluster, ClusterBuilder};
 
 const DATABASE: &str = "
 apiVersion: v1

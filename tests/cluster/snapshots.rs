@@ -3,10 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterClock};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::json;
 
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder};
+use coracle_api::{Method, Request, UserInfo};
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::support::component::component;
+use crate::support::requests::SendRequest as _;
 use crate::support::waiting::eventually;
 
 /// A timeout that nothing here should reach.

@@ -4,10 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use coracle::api::{Method, Request, UserInfo};
-use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind, Script};
+use coracle::testing::Script;
+use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
+use crate::support::requests::SendRequest as _;
 use crate::support::virtual_time::{REAL_TIME_MAX, deployment, pods, read, virtual_cluster};
 use crate::support::waiting::eventually;
 

@@ -13,7 +13,8 @@ mod workloads;
 
 use std::time::Duration;
 
-use coracle::{Cluster, ClusterBuilder, ClusterClock, Script};
+use coracle::testing::Script;
+use coracle::{Cluster, ClusterBuilder, ClusterClock};
 use coracle_why::{Explanation, Verdict};
 use serde::de::DeserializeOwned;
 

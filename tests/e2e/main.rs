@@ -23,6 +23,8 @@ mod images;
 mod membership;
 mod networking;
 mod owner;
+#[path = "../cluster/support/requests.rs"]
+mod requests;
 mod resources;
 mod testing;
 mod what_works_where;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use coracle::Cluster;
-use coracle::cli::{Clock, Expiry, InProcessClient};
+use coracle::cli::{Clock, Expiry};
 use coracle_api::LabelSelector;
 use coracle_outbound::{Alpn, CaCertificates, TlsClient, Trust};
 use coracle_routes::table::Explain;
@@ -289,7 +289,7 @@ impl Connection {
     /// Creates an in-process client.
     pub(crate) fn in_process(cluster: &Cluster) -> Self {
         Self {
-            transports: Arc::new([Transport::InProcess(InProcessClient::new(cluster))]),
+            transports: Arc::new([Transport::InProcess(cluster.api())]),
             servers: Vec::new(),
             last: Arc::default(),
             default_namespace: DEFAULT_NAMESPACE.into(),

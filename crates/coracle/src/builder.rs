@@ -275,7 +275,7 @@ impl ClusterBuilder {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
-    /// let script = coracle::Script::pull_error("no such host");
+    /// let script = coracle::testing::Script::pull_error("no such host");
     /// let cluster = Cluster::builder()
     ///     .clock(ClusterClock::Virtual)
     ///     .fake_nodes(1)
@@ -315,7 +315,7 @@ impl ClusterBuilder {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let script = coracle::WebhookScript::deny("not today");
+    /// let script = coracle::testing::WebhookScript::deny("not today");
     /// let cluster = Cluster::builder()
     ///     .clock(ClusterClock::Virtual)
     ///     .webhook("gate.example.com", script)
@@ -352,7 +352,11 @@ impl ClusterBuilder {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn webhook(mut self, name: impl Into<String>, script: crate::WebhookScript) -> Self {
+    pub fn webhook(
+        mut self,
+        name: impl Into<String>,
+        script: crate::testing::WebhookScript,
+    ) -> Self {
         self.config.webhooks.insert(name.into(), script);
         self
     }
@@ -724,9 +728,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// Lets users in the `system:masters` group inject [faults](crate::Fault) into any client's
-    /// requests to this process, through `/coracle/v1/faults`. This is meant for tests. Clients
-    /// from `Cluster::test_client` do not need it.
+    /// Lets users in the `system:masters` group inject [faults](crate::testing::Fault) into any
+    /// client's requests to this process, through `/coracle/v1/faults`. This is meant for tests.
+    /// Clients from `Cluster::test_client` do not need it.
     #[must_use]
     pub fn allow_faults(mut self) -> Self {
         self.config.allows_faults = true;

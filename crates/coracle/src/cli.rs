@@ -1,12 +1,10 @@
 //! Internals that only the `coracle` binary needs. This module is not part of the library's API,
 //! and may change without notice.
 
-use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::Registry;
 pub use coracle_apiserver::{Components, Plugin, Plugins};
 pub use coracle_engine::FEATURE_LEVEL;
-use coracle_member::member_set::Connector;
 use coracle_routes::types::ApplyParameters;
 use serde_json::Value;
 
@@ -40,25 +38,6 @@ pub use coracle_runtime::{PORTS_UNREACHABLE, canonical_image_name, repository_of
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::compile_if_child;
 pub use coracle_server::backup_schedule::check_directory as check_backup_directory;
-
-/// Sends requests to a running member of this process without a socket, as the user `admin`.
-#[derive(Debug)]
-pub struct InProcessClient(Connector);
-
-impl InProcessClient {
-    /// Creates a client that keeps working when any one member stops.
-    pub fn new(cluster: &Cluster) -> Self {
-        Self(cluster.members.connector())
-    }
-
-    /// Sends a request. The response is a 503 while no member is running.
-    pub fn send(
-        &self,
-        request: http::Request<Bytes>,
-    ) -> futures_util::future::BoxFuture<'_, http::Response<Body>> {
-        Box::pin(self.0.send(None, "admin", request.map(Body::from)))
-    }
-}
 
 /// Returns whether other machines can join. That requires a data directory, a listener, and a
 /// single member in this process.

@@ -4,7 +4,7 @@ mod backup_schedule;
 #[cfg(feature = "client")]
 mod client;
 mod diagnosis;
-mod faults;
+pub(crate) mod faults;
 mod images;
 mod logs;
 mod manifests;
@@ -21,7 +21,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coracle_api::{Request, Response};
 use coracle_base::Timestamp;
 use coracle_engine::Input;
 use coracle_member::member_set::MemberSet;
@@ -32,7 +31,7 @@ use tokio::sync::OnceCell;
 pub use self::images::ImageSummary;
 pub use self::logs::{LogLine, LogLines, Logs};
 pub use self::metrics::ContainerMetrics;
-use crate::{ClusterBuilder, ClusterResult, Error, ErrorKind};
+use crate::{ApiClient, ClusterBuilder, ClusterResult, Error, ErrorKind};
 
 /// How long a leadership transfer may take.
 const LEAD_WAIT: Duration = Duration::from_secs(10);
@@ -110,6 +109,14 @@ impl Cluster {
 
     pub(crate) fn server(&self) -> Arc<HttpServer> {
         self.members.server()
+    }
+
+    /// Fails with the reason why the cluster has stopped, if no member of this process is running.
+    pub(crate) fn check_is_running(&self) -> ClusterResult<()> {
+        if self.server().replica.shutdown.is_cancelled() {
+            return Err(self.members.why_stopped());
+        }
+        Ok(())
     }
 
     /// Returns whether this process's member has been removed from the cluster.
@@ -236,26 +243,10 @@ impl Cluster {
         system_time(self.members.process.clock.now().wall)
     }
 
-    /// Sends a request and waits for the complete response. For streams such as watches and logs,
-    /// use a client instead.
-    ///
-    /// The request needs no credentials, but has only the permissions of its user.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use coracle::{Cluster, ClusterClock};
-    /// # let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
-    /// use coracle::api::{Method, Request, UserInfo};
-    ///
-    /// let path = "/api/v1/namespaces/default";
-    /// let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
-    /// let response = cluster.request(request).await;
-    /// assert_eq!(response.value()["status"]["phase"], "Active");
-    /// # Ok(()) }
-    /// ```
-    pub async fn request(&self, request: Request) -> Response {
-        self.members.request(request).await
+    /// Returns a client of the cluster's HTTP API, which needs no socket. Each request goes to a
+    /// running member of this process, so the client survives a failover.
+    pub fn api(&self) -> ApiClient {
+        ApiClient::new(self.members.connector(), None)
     }
 
     /// Returns a client for the functions exported by the components of `target`. See
@@ -552,30 +543,24 @@ impl ClusterMember<'_> {
         self.cluster.members.address_of(self.id)
     }
 
-    /// Like [`Cluster::request`], but sends the request to this member.
+    /// Like [`Cluster::api`], but sends every request to this member. The client fails while the
+    /// member is stopped, and works again once it restarts.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// use coracle::api::{Method, Request, UserInfo};
-    ///
     /// let cluster = Cluster::builder()
     ///     .clock(ClusterClock::Virtual)
     ///     .members(3)
     ///     .start()
     ///     .await?;
-    /// let request = Request::new(Method::Get, "/api/v1/pods", UserInfo::admin("admin"));
-    /// let response = cluster.member(2).request(request).await?;
-    /// assert_eq!(response.status, 200);
+    /// let pods: Vec<serde_json::Value> = cluster.member(2).api().list("pods").await?;
+    /// assert!(pods.is_empty());
     /// # Ok(()) }
     /// ```
-    ///
-    /// # Errors
-    ///
-    /// Fails if the member is not running.
-    pub async fn request(&self, request: Request) -> ClusterResult<Response> {
-        self.cluster.members.request_at(self.id, request).await
+    pub fn api(&self) -> ApiClient {
+        ApiClient::new(self.cluster.members.connector(), Some(self.id))
     }
 
     /// Returns the member's Raft status.

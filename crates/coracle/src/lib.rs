@@ -85,6 +85,7 @@
 //! ```
 //!
 //! [`Cluster::logs`] reads a pod's output, and [`Cluster::http_client`] sends it requests.
+//! [`Cluster::api`] reads and deletes objects, and reaches everything else that the server offers.
 //!
 //! # A test
 //!
@@ -123,7 +124,8 @@
 //! }
 //! ```
 //!
-//! The [`simulation`] module adds faults of networks, machines and disks.
+//! The [`testing`] module has the other tools for tests, and the [`simulation`] module adds
+//! faults of networks, machines and disks.
 //!
 //! # Stability
 //!
@@ -148,7 +150,7 @@
 //! | `diagnostics` | records CPU profiles and core dumps of guests; includes `wasm` |
 //! | `telemetry` | provides `ClusterBuilder::traces_from_env`, which exports traces with OpenTelemetry; includes `daemon` |
 //! | `client` | provides an in-process `kube::Client` |
-//! | `testing` | provides `TestClient` and `Search`, which find bugs in a controller; includes `client` and tokio's `test-util` |
+//! | `testing` | provides `testing::TestClient` and `testing::Search`, which find bugs in a controller; includes `client` and tokio's `test-util` |
 //!
 //! Without `daemon`, [`ClusterBuilder::start`] rejects every option that would open a socket.
 //! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`. Both errors name
@@ -161,6 +163,7 @@ compile_error!(
     "the feature `docker` needs Linux: enable it under [target.'cfg(target_os = \"linux\")'.dependencies]"
 );
 
+mod api_client;
 mod builder;
 #[doc(hidden)]
 pub mod cli;
@@ -170,14 +173,15 @@ pub mod component;
 pub mod function;
 #[cfg(feature = "wasm")]
 pub mod plugin;
-#[cfg(feature = "testing")]
-mod search;
 pub mod simulation;
+pub mod testing;
 
+pub use api_client::{ApiBody, ApiClient};
 pub use builder::ClusterBuilder;
 pub use cluster::{
     Cluster, ClusterMember, ContainerMetrics, ImageSummary, LogLine, LogLines, Logs, MemberStatus,
 };
+pub use coracle_api::{Reason, Status};
 pub use coracle_manifest::condition::Condition;
 pub use coracle_manifest::options::ApplyOptions;
 pub use coracle_manifest::report::{Applied, ApplyOutcome};
@@ -188,23 +192,11 @@ pub use coracle_member_handle::{ClusterResult, Error, ErrorKind, Location};
 pub use coracle_node_driver::backup::{BackupSummary, inspect_backup, restore_backup};
 #[cfg(feature = "wasm")]
 pub use coracle_node_driver::registries::Registries;
-pub use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
 pub use coracle_os::task::block_on;
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::ChildCompiler;
-#[cfg(feature = "testing")]
-pub use coracle_search::client::ClientRequest;
-#[cfg(feature = "testing")]
-pub use coracle_search::client::TestClient;
-#[cfg(feature = "testing")]
-pub use coracle_search::objects::Objects;
-#[cfg(feature = "testing")]
-pub use coracle_search::search::{SearchFailure, SearchSummary};
 pub use coracle_server::audit::AuditOptions;
-pub use coracle_server::fault::{Effect, Fault};
 pub use coracle_server::limits::Limits;
-#[cfg(feature = "testing")]
-pub use search::Search;
 
 /// A connection between the host or one of its functions and a Service or pod.
 pub use coracle_runtime_function::Connection;
@@ -259,35 +251,6 @@ pub use coracle_disk::BackupKey;
 /// ```
 pub use coracle_api::cluster::settings::PodSecurityLevel;
 
-/// The scripted behavior of containers on fake nodes.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use std::time::Duration;
-/// # use coracle::{Cluster, ClusterClock};
-/// let script = coracle::Script::exits(Duration::from_secs(5), 3);
-/// let cluster = Cluster::builder()
-///     .clock(ClusterClock::Virtual)
-///     .fake_nodes(1)
-///     .script("once", script)
-///     .start()
-///     .await?;
-///
-/// let pod = "
-/// apiVersion: v1
-/// kind: Pod
-/// metadata: {name: once}
-/// spec:
-///   restartPolicy: Never
-///   containers: [{name: c, image: once}]
-/// ";
-/// cluster.apply(pod).await?;
-/// cluster.wait_for("pod/once", "phase=Failed", Duration::from_mins(1)).await?;
-/// # Ok(()) }
-/// ```
-pub use coracle_node::fake::Script;
-
 /// The thresholds at which a node reports pressure and evicts pods.
 ///
 /// ```
@@ -301,42 +264,17 @@ pub use coracle_node::EvictionThresholds;
 
 pub use coracle_node::ParseThresholdsError;
 
-/// The scripted responses of a webhook in a test.
-///
-/// ```
-/// # use std::time::Duration;
-/// use serde_json::json;
-///
-/// // Add a label to each object.
-/// let script = coracle::WebhookScript::patch(|_request| {
-///     json!([{"op": "add", "path": "/metadata/labels", "value": {"seen": "yes"}}])
-/// });
-///
-/// // Respond only after two seconds.
-/// let script = script.after(Duration::from_secs(2));
-/// let builder = coracle::Cluster::builder().webhook("label.example.com", script);
-/// ```
-pub use coracle_apiserver::WebhookScript;
-
-/// A [`WebhookScript::http`] returns this to simulate a call that gets no response.
-pub use coracle_apiserver::WebhookError;
-
-/// Requests to the Kubernetes API, for programs without a client library. See
-/// [`Cluster::request`].
-pub mod api {
-    pub use coracle_api::{Method, Reason, Request, Response, Status, UserInfo};
-}
-
 /// The version of wasmtime that runs the pods. Pass `wasmtime_crate: coracle::wasmtime` to
 /// `bindgen!`.
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::wasmtime;
 
-/// The health of a cluster. See [`Cluster::status`].
+/// The health of a cluster. See [`Cluster::status`] and [`Cluster::why`].
 pub mod health {
     pub use coracle_why::{
-        BackupState, Backups, BudgetUsage, Certificate, ClusterAddress, CopyRecord, CopyState,
-        HealthSummary, Holder, Machine, Member, Members, NodePort, Overview, Problem, Role,
-        Section, UnhealthyObject, VolumeRecord, WorkloadRisk,
+        Advice, BackupState, Backups, BudgetUsage, Certificate, ClusterAddress, CopyRecord,
+        CopyState, Explanation, HealthSummary, Holder, Incident, Log, Machine, Member, Members,
+        NodePort, Overview, Problem, Role, Section, TimelineEntry, UnhealthyObject, Verdict,
+        VolumeRecord, WorkloadRisk,
     };
 }

@@ -1,6 +1,6 @@
 //! Faults for applications under virtual time.
 //!
-//! [`Cluster::inject`](crate::Cluster::inject) inflicts one [`WorkloadFault`]. With the
+//! [`Faults::inject`](crate::testing::Faults::inject) inflicts one [`WorkloadFault`]. With the
 //! `simulation` feature, `Simulation` runs a manifest under many seeds, each with faults of its
 //! own, and shrinks the first failure. See `docs/guides/simulation.md` for a guide.
 

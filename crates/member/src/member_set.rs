@@ -15,7 +15,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_api::typed::Pod;
-use coracle_api::{Request, Response};
 use coracle_engine::membership::registration::Register;
 use coracle_engine::{MemberRecord, NodeSetInput, Wants};
 use coracle_raft::MemberId;
@@ -287,12 +286,6 @@ impl MemberSet {
         *self.dns_address.lock()
     }
 
-    /// Sends a request to the best available member.
-    pub async fn request(&self, request: Request) -> Response {
-        self.spin.note(|| spin::name_of(&request));
-        self.server().api.respond(request).await
-    }
-
     /// The fault that stopped the cluster, if any.
     pub fn failure(&self) -> Option<&str> {
         self.process.failure.get().map(String::as_str)
@@ -399,12 +392,6 @@ impl MemberSet {
     /// Returns a member's listen address, even while the member is stopped.
     pub fn address_of(&self, id: MemberId) -> Option<SocketAddr> {
         self.process.addresses.read().get(&id).copied()
-    }
-
-    /// Like [`Self::request`], for one particular member.
-    pub async fn request_at(&self, id: MemberId, request: Request) -> ClusterResult<Response> {
-        self.spin.note(|| spin::name_of(&request));
-        Ok(self.server_of(id)?.api.respond(request).await)
     }
 
     /// Stops a member at once, as a crash would.

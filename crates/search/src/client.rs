@@ -38,7 +38,8 @@ where
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use coracle::{Cluster, ClusterClock, Fault};
+/// # use coracle::testing::Fault;
+/// # use coracle::{Cluster, ClusterClock};
 /// # use k8s_openapi::api::core::v1::ServiceAccount;
 /// # let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
 /// let jane = cluster.test_client("jane");

@@ -1,5 +1,5 @@
 //! Tools for testing controllers: a client with its own faults, and the search that tries one fault
-//! after another. `coracle::Search` and `coracle search` are its two entry points. They differ only
+//! after another. `coracle::testing::Search` and `coracle search` are its two entry points. They differ only
 //! in the controller, which is a kube-rs future or a program, and in the clock.
 //!
 //! Read the modules in this order:

@@ -26,7 +26,7 @@ const LINES_SHOWN: usize = 30;
 /// How the user has started a search, which decides how a report words its advice.
 #[derive(Debug)]
 pub enum Origin {
-    /// `coracle::Search`, in a test.
+    /// `coracle::testing::Search`, in a test.
     Test,
     /// `coracle search`, with these arguments, quoted for a shell and without `--replay`.
     Command { arguments: String },

@@ -125,7 +125,7 @@ impl std::error::Error for SearchFailure {}
 
 pub type SearchResult = Result<SearchSummary, SearchFailure>;
 
-/// A scenario, and which runs of it to make. The methods of `coracle::Search` document the fields.
+/// A scenario, and which runs of it to make. The methods of `coracle::testing::Search` document the fields.
 #[expect(missing_debug_implementations, reason = "it holds closures")]
 pub struct Search {
     pub scenario: Scenario,

@@ -124,7 +124,7 @@ impl Effect {
 /// once, at the first match. [`Self::nth`] and [`Self::times`] change that.
 ///
 /// ```
-/// let fault = coracle::Fault::conflict().resource("deployments").name("web").nth(2);
+/// let fault = coracle::testing::Fault::conflict().resource("deployments").name("web").nth(2);
 /// assert_eq!(fault.to_json(), r#"{"effect":"conflict","resource":"deployments","name":"web","nth":2}"#);
 /// ```
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -7,13 +7,15 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use coracle::api::{Method, Request, UserInfo};
-use coracle::{Cluster, ClusterBuilder, Script};
+use coracle::testing::Script;
+use coracle::{Cluster, ClusterBuilder};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
 use crate::harness::docker::{Docker, HOST};
 use crate::harness::guest::Guest;
 use crate::harness::kubectl::finish;
+use crate::requests::SendRequest as _;
 use crate::tests;
 
 tests! {

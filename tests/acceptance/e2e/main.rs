@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 mod behaviors;
 mod readme;
+#[path = "../../cluster/support/requests.rs"]
+mod requests;
 
 #[path = "../../e2e/harness"]
 #[expect(dead_code, reason = "`tests/e2e` uses all of it")]

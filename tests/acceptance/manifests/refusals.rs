@@ -1,7 +1,7 @@
 //! Manifests with an object that the API server rejects until another object in the file is
 //! written.
 
-use coracle::WebhookScript;
+use coracle::testing::WebhookScript;
 
 use super::*;
 

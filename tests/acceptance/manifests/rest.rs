@@ -48,7 +48,7 @@ async fn a_job_that_is_deleted_as_soon_as_it_finishes_keeps_its_outcome() {
         )
     };
     // The slow webhook delays the last write, so that the Job is gone before the wait begins.
-    let slow = coracle::WebhookScript::allow().after(Duration::from_secs(20));
+    let slow = coracle::testing::WebhookScript::allow().after(Duration::from_secs(20));
     let builder = Cluster::builder()
         .clock(ClusterClock::Virtual)
         .fake_nodes(1)

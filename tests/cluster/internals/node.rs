@@ -1,7 +1,5 @@
 //! The objects that a node is told about.
 
-use bytes::Bytes;
-use coracle::cli::InProcessClient;
 use coracle_api::WatchEvent;
 use coracle_api::resources::SERVICES;
 use coracle_engine::NodeFeed;
@@ -61,9 +59,9 @@ async fn a_node_receives_the_objects_of_an_ephemeral_container_that_is_added_lat
     let patch = json!({"spec": {"ephemeralContainers": [debugger]}});
     let request = http::Request::patch("/api/v1/namespaces/default/pods/web/ephemeralcontainers")
         .header("content-type", "application/merge-patch+json")
-        .body(Bytes::from(patch.to_string()))
+        .body(patch.to_string())
         .unwrap();
-    let response = InProcessClient::new(&cluster).send(request).await;
+    let response = cluster.api().send(request).await;
     assert_eq!(response.status(), 200);
     assert_eq!(changed_names(), ["flags", "password", "web"]);
 
@@ -98,8 +96,8 @@ async fn a_node_drops_a_config_map_and_a_secret_with_the_last_pod_that_uses_them
         ("last", vec!["last", "flags", "password"]),
     ] {
         let path = format!("/api/v1/namespaces/default/pods/{pod}?gracePeriodSeconds=0");
-        let request = http::Request::delete(path).body(Bytes::new()).unwrap();
-        let response = InProcessClient::new(&cluster).send(request).await;
+        let request = http::Request::delete(path).body(String::new()).unwrap();
+        let response = cluster.api().send(request).await;
         assert_eq!(response.status(), 200);
         let (events, _) = feed.poll(&cluster.server().replica.view());
         let mut deleted = Vec::new();

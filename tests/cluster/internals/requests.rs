@@ -124,7 +124,8 @@ async fn a_throttled_client_gets_retry_after_and_health_checks_are_exempt() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_that_wait_for_a_webhook_release_their_slots_and_are_limited() {
-    let hanging = coracle::WebhookScript::allow().after(std::time::Duration::from_hours(1));
+    let hanging =
+        coracle::testing::WebhookScript::allow().after(std::time::Duration::from_hours(1));
     let builder = Cluster::builder()
         .clock(coracle::ClusterClock::Virtual)
         .limits(tight_limits());

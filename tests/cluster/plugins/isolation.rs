@@ -10,6 +10,7 @@ use tokio::sync::Semaphore;
 use self::tenant::Tenant;
 use super::*;
 use crate::support::component::component;
+use crate::support::requests::SendRequest as _;
 
 mod tenant {
     coracle::bindgen!(Tenant {

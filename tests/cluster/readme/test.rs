@@ -1,6 +1,7 @@
 //! The test of `docs/guides/library.md`.
 
-use coracle::{Cluster, Search};
+use coracle::Cluster;
+use coracle::testing::Search;
 use futures_util::TryStreamExt;
 use k8s_openapi::api::core::v1::{Namespace, Secret, ServiceAccount};
 use kube::api::{Api, PostParams, ResourceExt};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use coracle::{Effect, Search};
+use coracle::testing::{Effect, Search};
 use coracle_member_handle::clock::Clock;
 use futures_util::StreamExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, PodTemplate};

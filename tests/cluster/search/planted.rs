@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coracle::{Cluster, Effect, Fault, Search, WebhookScript};
+use coracle::Cluster;
+use coracle::testing::{Effect, Fault, Search, WebhookScript};
 use futures_util::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret};

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder};
 use coracle_api::json::items;
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
+use super::requests::SendRequest as _;
 use super::waiting::eventually;
 
 pub(crate) const IMAGE: &str = "example.com/notes:1";
@@ -121,7 +122,7 @@ pub(crate) async fn drain_to(cluster: &Cluster, target: u64) {
         .as_str()
         .unwrap();
     if items(&pods, "items")[0]["spec"]["nodeName"] != format!("node-{target}") {
-        cluster.evict_pod(pod).await.unwrap();
+        cluster.faults().evict_pod(pod).await.unwrap();
     }
     until_runs_on(cluster, |member| member == target).await;
 }

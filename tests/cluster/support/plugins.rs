@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::component::{CallError, Caller, HasCaller, Interface};
 use coracle::plugin::{Plugin, PluginBuilder, PluginError, PluginErrorKind};
 use coracle::{Cluster, ClusterBuilder, ClusterClock};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::Value;
 use tokio::sync::Barrier;
+
+use super::requests::SendRequest as _;
 
 pub(crate) use self::bindings::Pricing;
 pub(crate) use self::bindings::test::shop::stock;

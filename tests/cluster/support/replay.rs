@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::{ClusterBuilder, ClusterClock};
+use coracle_api::{Method, Request, UserInfo};
 use sha2::{Digest as _, Sha256};
+
+use super::requests::SendRequest as _;
 
 /// Each object has the revision of its last change, so these lists also show the order of writes.
 const LISTS: [&str; 3] = ["/api/v1/pods", "/api/v1/events", "/api/v1/nodes"];

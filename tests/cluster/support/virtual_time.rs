@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ClusterClock};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
+
+use super::requests::SendRequest as _;
 
 /// The real time allowed for a virtual hour in a debug build on a busy machine. A test that
 /// actually sleeps exceeds it.

@@ -72,13 +72,13 @@ async fn a_database_that_loses_its_writer_keeps_its_commits_and_rolls_back_the_r
             "INSERT INTO t VALUES (1);\nBEGIN;\nINSERT INTO t VALUES (2);\nSLEEP 2000;\nCOMMIT";
         let failing = async {
             sleep(Duration::from_secs(1)).await;
-            cluster.inject(fault(lost.clone())).await.unwrap()
+            cluster.faults().inject(fault(lost.clone())).await.unwrap()
         };
         let (response, injected) = tokio::join!(sql(&cluster, "db", script), failing);
         assert!(response.contains("was rolled back"), "{response}");
         assert_eq!(sql(&cluster, "db", "DELETE FROM t RETURNING a").await, "1");
 
-        cluster.heal(injected).await.unwrap();
+        cluster.faults().heal(injected).await.unwrap();
         sleep(Duration::from_secs(30)).await;
         assert_ne!(writer(&cluster).await, lost);
     }
@@ -94,7 +94,7 @@ async fn a_crash_between_a_commit_and_its_reply_leaves_the_outcome_unknown() {
         INSERT INTO t SELECT max(i) FROM n";
     let crashing = async {
         sleep(Duration::from_millis(500)).await;
-        cluster.inject(crash).await.unwrap();
+        cluster.faults().inject(crash).await.unwrap();
     };
     let (response, ()) = tokio::join!(sql(&cluster, "db", insert), crashing);
     assert!(response.contains("may or may not"), "{response}");

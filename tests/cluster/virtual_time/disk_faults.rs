@@ -162,7 +162,7 @@ async fn check_crashes_of_pods(guest: &[u8]) {
     let database = start_replicas(guest).await;
     for number in 0..REPLICAS {
         let crash = WorkloadFault::Crash(pod(number));
-        database.cluster.inject(crash).await.unwrap();
+        database.cluster.faults().inject(crash).await.unwrap();
     }
     database.check_losses().await;
 }
@@ -181,9 +181,9 @@ async fn check_failing_claims(guest: &[u8], io_error: &str, class: &str) {
         target: pod(0),
         percent: 100,
     };
-    let errors = database.cluster.inject(errors).await.unwrap();
+    let errors = database.cluster.faults().inject(errors).await.unwrap();
     let full = WorkloadFault::DiskFull(pod(1));
-    let full = database.cluster.inject(full).await.unwrap();
+    let full = database.cluster.faults().inject(full).await.unwrap();
     database.apply_with_class(3, class).await;
     assert_eq!(database.results(0).await, [io_error; 3]);
     assert_eq!(database.results(1).await, ["full", "full", "ok"]);
@@ -191,8 +191,12 @@ async fn check_failing_claims(guest: &[u8], io_error: &str, class: &str) {
 
     database.next_instance().await;
     for (number, fault) in [errors, full].into_iter().enumerate() {
-        database.cluster.heal(fault).await.unwrap();
-        database.cluster.crash_pod(&format!("db-{number}")).unwrap();
+        database.cluster.faults().heal(fault).await.unwrap();
+        database
+            .cluster
+            .faults()
+            .crash_pod(&format!("db-{number}"))
+            .unwrap();
         assert_eq!(database.results(number).await, ["ok"; 3]);
     }
 }
@@ -205,7 +209,7 @@ async fn a_claim_loses_nothing_in_a_restart_of_its_container_its_member_or_its_p
     assert_eq!(database.sizes(0).await, ["fails"; SIZES]);
 
     database.next_instance().await;
-    database.cluster.crash_pod("db-0").unwrap();
+    database.cluster.faults().crash_pod("db-0").unwrap();
     assert_eq!(database.sizes(0).await, ["1024"; SIZES]);
 
     database.next_instance().await;
@@ -217,7 +221,7 @@ async fn a_claim_loses_nothing_in_a_restart_of_its_container_its_member_or_its_p
     assert_eq!(database.sizes(0).await, ["1024"; SIZES]);
 
     database.next_instance().await;
-    database.cluster.evict_pod("db-0").await.unwrap();
+    database.cluster.faults().evict_pod("db-0").await.unwrap();
     assert_eq!(database.sizes(0).await, ["1024", "fails", "1024", "fails"]);
 }
 
@@ -239,12 +243,12 @@ async fn a_replicated_claim_follows_its_pod_off_a_crashed_node_with_what_was_syn
 
     let node = pods(&database.cluster).await[0]["spec"]["nodeName"].take();
     let crash = WorkloadFault::Crash(FaultTarget::node(node.as_str().unwrap()));
-    database.cluster.inject(crash).await.unwrap();
+    database.cluster.faults().inject(crash).await.unwrap();
     database.next_instance().await;
     assert_eq!(database.results(0).await[..2], ["1024", "fails"]);
 
     database.next_instance().await;
-    database.cluster.evict_pod("db-0").await.unwrap();
+    database.cluster.faults().evict_pod("db-0").await.unwrap();
     assert_eq!(database.results(0).await[..2], ["1024", "1024"]);
 }
 
@@ -294,8 +298,8 @@ async fn the_files_of_a_claim_are_removed_with_the_claim_or_with_the_cluster() {
 async fn a_crash_of_a_node_loses_only_what_was_not_synced() {
     let database = start_replicas(&WASI1).await;
     let crash = WorkloadFault::Crash(FaultTarget::Node("coracle".into()));
-    let crash = database.cluster.inject(crash).await.unwrap();
-    database.cluster.heal(crash).await.unwrap();
+    let crash = database.cluster.faults().inject(crash).await.unwrap();
+    database.cluster.faults().heal(crash).await.unwrap();
     database.check_losses().await;
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::UNIX_EPOCH;
 
-use coracle::TraceKind;
 use coracle::simulation::{FaultId, FaultTarget, WorkloadFault};
+use coracle::testing::TraceKind;
 use tokio::time::sleep;
 
 use super::*;
@@ -179,16 +179,20 @@ fn printed(cluster: &Cluster, name: &str) -> usize {
 
 async fn crash_node(cluster: &Cluster, node: &str) -> FaultId {
     let crash = WorkloadFault::Crash(FaultTarget::node(node));
-    cluster.inject(crash).await.unwrap()
+    cluster.faults().inject(crash).await.unwrap()
 }
 
 async fn pause(cluster: &Cluster, target: FaultTarget) -> FaultId {
-    cluster.inject(WorkloadFault::Pause(target)).await.unwrap()
+    cluster
+        .faults()
+        .inject(WorkloadFault::Pause(target))
+        .await
+        .unwrap()
 }
 
 async fn skew(cluster: &Cluster, target: FaultTarget, millis: i64) -> FaultId {
     let skew = WorkloadFault::ClockSkew { target, millis };
-    cluster.inject(skew).await.unwrap()
+    cluster.faults().inject(skew).await.unwrap()
 }
 
 /// Returns how far the clock of a ticking pod is off at its next tick.
@@ -207,7 +211,7 @@ async fn a_crashed_pod_exits_with_137_and_restarts_by_its_policy() {
         create(&cluster, &name, "ticks", &spec).await;
         until(&cluster, &format!("pod/{name}"), "Ready").await;
         let crash = WorkloadFault::Crash(FaultTarget::pod(name));
-        cluster.inject(crash).await.unwrap();
+        cluster.faults().inject(crash).await.unwrap();
     }
     let status = until_restarted(&cluster, "always").await;
     let exit = &status["lastState"]["terminated"];
@@ -226,9 +230,9 @@ async fn a_runnable_guest_gets_no_slice_after_its_pod_or_its_node_has_crashed() 
         let paused = pause(&cluster, FaultTarget::pod("app")).await;
         sleep(Duration::from_secs(5)).await;
         let before = printed(&cluster, "app");
-        cluster.heal(paused).await.unwrap();
+        cluster.faults().heal(paused).await.unwrap();
         let crash = WorkloadFault::Crash(target.clone());
-        cluster.inject(crash).await.unwrap();
+        cluster.faults().inject(crash).await.unwrap();
         sleep(Duration::from_secs(5)).await;
         assert_eq!(printed(&cluster, "app"), before, "{target}");
     }
@@ -241,7 +245,7 @@ async fn a_crash_also_kills_a_function() {
     create(&cluster, "app", "idles", "").await;
     until(&cluster, "pod/app", "Ready").await;
     let crash = WorkloadFault::Crash(FaultTarget::pod("app"));
-    cluster.inject(crash).await.unwrap();
+    cluster.faults().inject(crash).await.unwrap();
     until_restarted(&cluster, "app").await;
 }
 
@@ -264,7 +268,7 @@ async fn a_crashed_node_reboots_with_its_log_its_images_and_its_volumes() {
             let app = pod(&cluster, "app").await;
             let crash = crash_node(&cluster, app["spec"]["nodeName"].as_str().unwrap()).await;
             sleep(Duration::from_secs(10)).await;
-            cluster.heal(crash).await.unwrap();
+            cluster.faults().heal(crash).await.unwrap();
             until_restarted(&cluster, "app").await;
             sleep(Duration::from_secs(1)).await;
             let starts = lines(&cluster, "app").await;
@@ -280,7 +284,7 @@ async fn a_node_has_the_images_that_were_added_while_it_was_down() {
     let crash = crash_node(&cluster, "coracle").await;
     sleep(Duration::from_secs(1)).await;
     cluster.import_image("late", guest(TICKS)).await.unwrap();
-    cluster.heal(crash).await.unwrap();
+    cluster.faults().heal(crash).await.unwrap();
     create(&cluster, "app", "late", "").await;
     until(&cluster, "pod/app", "Ready").await;
 }
@@ -295,11 +299,11 @@ async fn a_node_that_reboots_without_a_majority_waits_for_one() {
     crash_node(&cluster, "coracle-3").await;
 
     let began = cluster.now();
-    cluster.heal(first).await.unwrap();
+    cluster.faults().heal(first).await.unwrap();
     assert_eq!(cluster.now(), began, "healing has waited");
     // This is longer than one attempt to start a member.
     sleep(Duration::from_secs(45)).await;
-    cluster.heal(second).await.unwrap();
+    cluster.faults().heal(second).await.unwrap();
     until_restarted(&cluster, "app").await;
 }
 
@@ -310,15 +314,15 @@ async fn a_node_stays_down_until_its_last_crash_is_healed_and_can_crash_as_it_re
     until(&cluster, "pod/app", "Ready").await;
     let first = crash_node(&cluster, "coracle-2").await;
     let second = crash_node(&cluster, "coracle-2").await;
-    cluster.heal(first).await.unwrap();
+    cluster.faults().heal(first).await.unwrap();
     assert!(!cluster.member(2).is_running());
-    cluster.heal(second).await.unwrap();
+    cluster.faults().heal(second).await.unwrap();
     assert!(cluster.member(2).is_running());
 
     let third = crash_node(&cluster, "coracle-2").await;
     sleep(Duration::from_secs(5)).await;
     assert!(!cluster.member(2).is_running());
-    cluster.heal(third).await.unwrap();
+    cluster.faults().heal(third).await.unwrap();
     until_restarted(&cluster, "app").await;
 }
 
@@ -334,7 +338,7 @@ async fn a_paused_pod_does_not_run_but_its_clock_does() {
     let second = pause(&cluster, FaultTarget::pod("paused")).await;
     for fault in [first, second] {
         sleep(Duration::from_secs(10)).await;
-        cluster.heal(fault).await.unwrap();
+        cluster.faults().heal(fault).await.unwrap();
     }
     sleep(Duration::from_secs(1)).await;
     for (name, expected) in [("paused", 20_000..=21_000), ("other", 1_000..=1_010)] {
@@ -352,7 +356,7 @@ async fn a_pause_holds_back_a_pod_that_starts_later() {
     until(&cluster, "pod/app", "phase=Running").await;
     sleep(Duration::from_secs(5)).await;
     assert_eq!(lines(&cluster, "app").await, []);
-    cluster.heal(paused).await.unwrap();
+    cluster.faults().heal(paused).await.unwrap();
     assert_eq!(next_skew(&cluster, "app").await, 0);
 }
 
@@ -370,7 +374,7 @@ async fn a_paused_node_loses_the_lead_and_its_readiness_but_not_its_pods() {
     let leader = cluster.leader();
     assert!(matches!(leader, Some(2 | 3)), "{leader:?}");
     until(&cluster, "node/coracle-1", "Ready=Unknown").await;
-    cluster.heal(paused).await.unwrap();
+    cluster.faults().heal(paused).await.unwrap();
     // The member learns of its successor.
     sleep(Duration::from_secs(5)).await;
     until(&cluster, "node/coracle-1", "Ready").await;
@@ -400,10 +404,10 @@ async fn the_skews_of_a_pod_and_its_node_add_up_and_outlast_a_reboot() {
     assert_eq!(next_skew(&cluster, "other").await, HOUR_MILLIS);
 
     let crash = crash_node(&cluster, "coracle").await;
-    cluster.heal(crash).await.unwrap();
+    cluster.faults().heal(crash).await.unwrap();
     until_restarted(&cluster, "app").await;
     assert_eq!(next_skew(&cluster, "app").await, HOUR_MILLIS - 250);
-    cluster.heal(of_node).await.unwrap();
+    cluster.faults().heal(of_node).await.unwrap();
     assert_eq!(next_skew(&cluster, "app").await, -250);
 }
 
@@ -432,7 +436,11 @@ async fn a_fault_that_cannot_apply_is_refused() {
         ("pause fake", "is on a fake node"),
         ("crash node/fake-0", "has no machine"),
     ] {
-        let error = cluster.inject(words.parse().unwrap()).await.unwrap_err();
+        let error = cluster
+            .faults()
+            .inject(words.parse().unwrap())
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains(reason), "{words}: {error}");
     }
     let shuffled = Cluster::builder().shuffle_guests();
@@ -468,7 +476,7 @@ async fn order_of_two_pods(seed: u64) -> String {
     }
     sleep(Duration::from_secs(2)).await;
     for paused in pauses {
-        cluster.heal(paused).await.unwrap();
+        cluster.faults().heal(paused).await.unwrap();
     }
     sleep(Duration::from_secs(2)).await;
     let entries = cluster.trace().entries.into_iter();

@@ -22,7 +22,11 @@ const PORT: u16 = 7000;
 const MINUTE: Duration = Duration::from_mins(1);
 
 async fn inject(cluster: &Cluster, words: &str) -> FaultId {
-    cluster.inject(words.parse().unwrap()).await.unwrap()
+    cluster
+        .faults()
+        .inject(words.parse().unwrap())
+        .await
+        .unwrap()
 }
 
 /// Returns a pod that belongs to the Services `all` and `each`.
@@ -168,7 +172,7 @@ async fn a_partition_stalls_an_open_connection_which_then_continues_in_order() {
     assert_eq!(hear(&mut server).await, Heard::Nothing);
     assert!(!writer.is_finished());
 
-    world.cluster.heal(partition).await.unwrap();
+    world.cluster.faults().heal(partition).await.unwrap();
     let mut received = Vec::new();
     let reading = timeout(MINUTE, server.read_to_end(&mut received));
     assert_eq!(reading.await.unwrap().unwrap(), sent.len());
@@ -202,7 +206,7 @@ async fn a_connect_succeeds_at_its_next_attempt_after_the_partition_heals() {
     let mut connecting = Box::pin(world.a.connect("b.each", PORT));
     let early = timeout(Duration::from_secs(4), &mut connecting).await;
     assert!(early.is_err(), "{early:?}");
-    world.cluster.heal(partition).await.unwrap();
+    world.cluster.faults().heal(partition).await.unwrap();
     connecting.await.unwrap();
     assert_eq!(began.elapsed().as_secs(), 7);
 }
@@ -261,7 +265,7 @@ async fn a_silenced_connection_delivers_no_close_while_a_new_one_works() {
     drop(new.server);
     assert_eq!(hear(&mut new.client).await, Heard::Close);
 
-    world.cluster.heal(silence).await.unwrap();
+    world.cluster.faults().heal(silence).await.unwrap();
     drop(server);
     assert_eq!(hear(&mut client).await, Heard::Nothing);
 }
@@ -283,11 +287,11 @@ async fn the_peer_of_a_crashed_pod_sees_silence_and_a_reset_once_it_sends() {
 async fn a_partition_of_members_cuts_the_traffic_of_their_pods() {
     let mut world = World::on_two_members().await;
     let mut ends = world.connect().await;
-    world.cluster.partition(2, 3);
+    world.cluster.faults().partition(2, 3);
     let heard = pass(&mut ends.client, &mut ends.server).await;
     assert_eq!(heard, Heard::Nothing);
     world.cluster.connect("b.default.pod", PORT).await.unwrap();
-    world.cluster.repair(2, 3);
+    world.cluster.faults().repair(2, 3);
     assert_eq!(hear(&mut ends.server).await, Heard::Byte(1));
 }
 
@@ -296,15 +300,15 @@ async fn a_partition_of_nodes_cuts_raft_until_it_is_healed_even_after_a_repair()
     let cluster = virtual_cluster().members(3).start().await.unwrap();
     cluster.member(3).lead().await.unwrap();
     let partition = inject(&cluster, "partition node/coracle-3 from all others").await;
-    cluster.repair(1, 3);
-    cluster.repair(2, 3);
+    cluster.faults().repair(1, 3);
+    cluster.faults().repair(2, 3);
     let is_replaced = async || {
         let has_other_leader = cluster.leader().is_some_and(|leader| leader != 3);
         (has_other_leader && !cluster.member(3).is_leader()).then_some(())
     };
     eventually("another member leads", MINUTE, is_replaced).await;
 
-    cluster.heal(partition).await.unwrap();
+    cluster.faults().heal(partition).await.unwrap();
     let leads = async || cluster.member(3).lead().await.ok();
     eventually("the member can lead again", MINUTE, leads).await;
 }
@@ -317,12 +321,16 @@ async fn a_fault_that_cannot_apply_is_refused() {
         ("partition node/fake-0 from a", ErrorKind::Invalid),
         ("partition a from a", ErrorKind::Invalid),
     ] {
-        let error = cluster.inject(words.parse().unwrap()).await.unwrap_err();
+        let error = cluster
+            .faults()
+            .inject(words.parse().unwrap())
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), kind, "{words}: {error}");
     }
     let fault = inject(&cluster, "partition a from b").await;
-    cluster.heal(fault).await.unwrap();
-    let error = cluster.heal(fault).await.unwrap_err();
+    cluster.faults().heal(fault).await.unwrap();
+    let error = cluster.faults().heal(fault).await.unwrap_err();
     assert_eq!(error.to_string(), "fault 1 is not active");
 }
 
@@ -330,7 +338,7 @@ async fn a_fault_that_cannot_apply_is_refused() {
 async fn a_cluster_on_the_system_clock_takes_no_faults() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
     let fault = "partition a from b".parse().unwrap();
-    let error = cluster.inject(fault).await.unwrap_err();
+    let error = cluster.faults().inject(fault).await.unwrap_err();
     assert!(error.to_string().contains("Virtual"), "{error}");
     cluster.shutdown().await.unwrap();
 }
@@ -436,13 +444,13 @@ async fn a_call_is_unavailable_if_its_request_is_lost_and_unknown_if_its_reply_i
         let partition = inject(&cluster, &format!("partition {name} from all others")).await;
         let error = count().await.unwrap_err();
         assert_eq!(error.kind(), CallErrorKind::Unavailable, "{error}");
-        cluster.heal(partition).await.unwrap();
+        cluster.faults().heal(partition).await.unwrap();
 
         let words = format!("block traffic from {name} to all others");
         let partition = inject(&cluster, &words).await;
         let error = count().timeout(MINUTE).await.unwrap_err();
         assert_eq!(error.kind(), CallErrorKind::Unknown, "{error}");
-        cluster.heal(partition).await.unwrap();
+        cluster.faults().heal(partition).await.unwrap();
 
         // Only the call with the lost reply has run before this one.
         assert_eq!(count().await.unwrap().as_deref(), Some(r#""2""#));

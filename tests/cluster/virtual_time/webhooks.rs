@@ -1,6 +1,6 @@
 //! Admission webhooks in an embedded cluster: scripts, and a WebAssembly pod behind its Service.
 
-use coracle::WebhookScript;
+use coracle::testing::WebhookScript;
 use coracle_test_targets::needs_wasm_targets;
 
 use super::*;

@@ -129,6 +129,7 @@ fn a_server_must_not_exit_even_with_0() {
 async fn only_a_simulation_takes_a_workload_as_a_target() {
     let cluster = virtual_cluster().start().await.unwrap();
     let injected = cluster
+        .faults()
         .inject("crash deployment/web".parse().unwrap())
         .await;
     assert_eq!(injected.unwrap_err().kind(), ErrorKind::Invalid);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::Script;
+use coracle::testing::Script;
 use coracle_why::Verdict;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::api::{Method, Request, UserInfo};
+use coracle_api::{Method, Request, UserInfo};
 use coracle_why::{Overview, Role, Verdict};
 use serde_json::json;
 
@@ -11,6 +11,7 @@ use super::{
     with_guests,
 };
 use crate::support::members::members_of;
+use crate::support::requests::SendRequest as _;
 
 #[tokio::test(start_paused = true)]
 async fn no_node_and_no_matching_node_are_distinguished() {

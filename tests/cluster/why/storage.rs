@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coracle::{ClusterClock, Script};
+use coracle::ClusterClock;
+use coracle::testing::Script;
 use coracle_why::Verdict;
 
 use super::{

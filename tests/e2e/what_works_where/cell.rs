@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use coracle::ApplyOptions;
-use coracle::api::{Method, Request, UserInfo};
 use coracle::plugin::Plugin;
 use coracle_api::json::{items, text};
+use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -16,6 +16,7 @@ use self::bindings::Keeper;
 use super::host::{Host, LIBRARY, SERVICE, WORKER};
 use super::{Capability, Column, Outcome, scenarios};
 use crate::harness::IMAGE;
+use crate::requests::SendRequest as _;
 
 mod bindings {
     coracle::bindgen!(Keeper {

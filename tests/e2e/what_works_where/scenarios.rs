@@ -1,7 +1,7 @@
 //! What a user does with each capability, and the result that shows that it works.
 
 use anyhow::{Result, bail, ensure};
-use coracle::api::Method;
+use coracle_api::Method;
 use coracle_api::json::items;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use coracle::Effect;
+use coracle::testing::Effect;
 use coracle_search::search::{RUNS_MAX, SECOND_FAULTS_MAX};
 
 use super::{ParseError, seconds};

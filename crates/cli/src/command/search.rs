@@ -1,4 +1,4 @@
-//! `coracle search`: the fault search of `coracle::Search`, for a controller in another process.
+//! `coracle search`: the fault search of the library, for a controller in another process.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use coracle::cli::InProcessClient;
+use coracle::ApiClient;
 use coracle_outbound::TlsClient;
 use http::header::HOST;
 use http::uri::{Authority, Scheme};
@@ -79,7 +79,7 @@ fn root_cause(mut error: &dyn Error) -> String {
 
 /// The transport to one member.
 pub(super) enum Transport {
-    InProcess(InProcessClient),
+    InProcess(ApiClient),
     Network(Box<HttpClient>),
 }
 
@@ -97,7 +97,9 @@ impl Transport {
                     Content::File(file) => file.read(file.length),
                 };
                 let bytes = bytes.map_err(|error| SendError::File(error.into()))?;
-                let response = client.send(Request::from_parts(head, bytes)).await;
+                let response = client
+                    .send(Request::from_parts(head, Full::new(bytes)))
+                    .await;
                 Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
             }
             Self::Network(client) => client.send(request).await,

@@ -1,9 +1,6 @@
 //! The `kube::Client`s of a cluster, which call a member's router without a socket.
 
-use std::convert::Infallible;
-
 use coracle_manifest::{AcceptsTyped, Manifest};
-use coracle_raft::MemberId;
 #[cfg(feature = "testing")]
 use coracle_search::client::{TestClient, boxed};
 
@@ -35,19 +32,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn client(&self) -> kube::Client {
-        self.client_of(None)
-    }
-
-    fn client_of(&self, member: Option<MemberId>) -> kube::Client {
-        let connector = self.members.connector();
-        let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-            let request = request.map(axum::body::Body::new);
-            let connector = connector.clone();
-            Box::pin(
-                async move { Ok::<_, Infallible>(connector.send(member, "admin", request).await) },
-            )
-        });
-        kube::Client::new(service, "default")
+        kube::Client::new(self.api(), "default")
     }
 }
 
@@ -61,7 +46,8 @@ impl ClusterMember<'_> {
     ///
     /// Fails if the member is not running.
     pub fn client(&self) -> ClusterResult<kube::Client> {
-        self.server().map(|_| self.cluster.client_of(Some(self.id)))
+        self.server()
+            .map(|_| kube::Client::new(self.api(), "default"))
     }
 }
 
@@ -75,9 +61,9 @@ impl Cluster {
     /// Runs a controller with a new [`TestClient`] until the returned client is dropped.
     ///
     /// The function's future represents the controller's process. After a
-    /// [crash](crate::Fault::crash), a panic or a return, the function is called again with a new
-    /// client. The old client then sends no more requests, even from tasks that the controller
-    /// spawned.
+    /// [crash](crate::testing::Fault::crash), a panic or a return, the function is called again
+    /// with a new client. The old client then sends no more requests, even from tasks that the
+    /// controller spawned.
     pub fn controller<F>(
         &self,
         user: &str,

@@ -6,15 +6,33 @@ use std::time::SystemTime;
 use coracle_api::cluster::fake_node::{self, FakeState};
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::Pod;
-use coracle_api::{Method, ObjectKey, Request, Status, UserInfo};
+use coracle_api::{ObjectKey, Status};
 use coracle_base::Timestamp;
 use coracle_runtime::{FaultId, WorkloadFault};
+use http::Method;
+use http::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
 use super::{Cluster, ClusterResult};
+use crate::api_client::{encode_path, json_request};
 use crate::{Error, ErrorKind};
 
 impl Cluster {
+    /// Returns a handle that injects faults into the cluster, for tests.
+    pub fn faults(&self) -> Faults<'_> {
+        Faults { cluster: self }
+    }
+}
+
+/// Injects faults into a cluster's network, nodes, clock and pods. [`Cluster::faults`] returns it.
+///
+/// To crash a whole member, use [`ClusterMember::kill`](crate::ClusterMember::kill).
+#[derive(Clone, Copy, Debug)]
+pub struct Faults<'a> {
+    cluster: &'a Cluster,
+}
+
+impl Faults<'_> {
     /// Injects a fault into the network, the machines or the disks of workloads. It takes effect
     /// before this returns, also on open connections, and may overlap with other faults. A pod that
     /// it names need not exist yet.
@@ -25,11 +43,11 @@ impl Cluster {
     /// # let router = axum::Router::new();
     /// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).service("web", router).start().await?;
     /// let fault = "partition node/coracle from all others".parse()?;
-    /// let partition = cluster.inject(fault).await?;
+    /// let partition = cluster.faults().inject(fault).await?;
     /// let error = cluster.connect("web", 80).await.unwrap_err();
     /// assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
     ///
-    /// cluster.heal(partition).await?;
+    /// cluster.faults().heal(partition).await?;
     /// cluster.connect("web", 80).await?;
     /// # Ok(()) }
     /// ```
@@ -39,19 +57,19 @@ impl Cluster {
     /// Fails without [`crate::ClusterClock::Virtual`], if the fault is invalid, if it names a
     /// workload or a node that is missing or fake, or if 4,096 faults are active.
     pub async fn inject(&self, fault: WorkloadFault) -> ClusterResult<FaultId> {
-        self.members.inject(fault).await
+        self.cluster.members.inject(fault).await
     }
 
     /// Ends a fault from [`Self::inject`]. Fails if it has been healed already.
     pub async fn heal(&self, fault: FaultId) -> ClusterResult<()> {
-        self.members.heal(fault).await
+        self.cluster.members.heal(fault).await
     }
 
     /// Drops all messages between two members until [`Self::repair`] is called. Under virtual time,
     /// this also cuts the traffic between their pods. Clients still reach both.
     ///
     /// The cluster's own requests and connections keep going to the first running member, even if
-    /// that one is cut off. Use [`Self::member`] to reach the other side.
+    /// that one is cut off. Use [`Cluster::member`] to reach the other side.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -64,8 +82,8 @@ impl Cluster {
     ///     .start()
     ///     .await?;
     /// cluster.member(3).lead().await?;
-    /// cluster.partition(3, 1);
-    /// cluster.partition(3, 2);
+    /// cluster.faults().partition(3, 1);
+    /// cluster.faults().partition(3, 2);
     /// tokio::time::sleep(Duration::from_secs(10)).await;
     /// assert!(!cluster.member(3).is_leader());
     /// # Ok(()) }
@@ -85,8 +103,10 @@ impl Cluster {
     #[track_caller]
     pub fn partition_oneway(&self, from: u64, to: u64) {
         assert!(from != to, "member {from} has no link to itself");
-        let from = self.member(from).id;
-        self.members.cut_link(from, self.member(to).id);
+        let from = self.cluster.member(from).id;
+        self.cluster
+            .members
+            .cut_link(from, self.cluster.member(to).id);
     }
 
     /// Restores message delivery between two members in both directions. Panics in the same cases
@@ -94,10 +114,10 @@ impl Cluster {
     #[track_caller]
     pub fn repair(&self, one: u64, other: u64) {
         assert!(one != other, "member {one} has no link to itself");
-        let one = self.member(one).id;
-        let other = self.member(other).id;
-        self.members.repair_link(one, other);
-        self.members.repair_link(other, one);
+        let one = self.cluster.member(one).id;
+        let other = self.cluster.member(other).id;
+        self.cluster.members.repair_link(one, other);
+        self.cluster.members.repair_link(other, one);
     }
 
     /// Moves the cluster's wall clock forward or back. Timers keep their durations, and the clocks
@@ -116,6 +136,7 @@ impl Cluster {
             Error::new(ErrorKind::Invalid, "the time must be between 1970 and 2200")
         })?;
         if !self
+            .cluster
             .members
             .process
             .clock
@@ -127,7 +148,7 @@ impl Cluster {
             ));
         }
         // Make every member take a step, including quiescent ones, so that they see the new time.
-        self.members.process.peers.links_changed();
+        self.cluster.members.process.peers.links_changed();
         Ok(())
     }
 
@@ -155,15 +176,11 @@ impl Cluster {
                 format!("node {name} is not fake; kill its member instead"),
             ));
         }
-        let patch = Request::new(
-            Method::Patch,
-            format!("/api/v1/nodes/{name}"),
-            UserInfo::admin("admin"),
-        );
         let annotations = json!({fake_node::ANNOTATION: state.annotation_value()});
-        let patch = patch.json(json!({"metadata": {"annotations": annotations}}));
-        self.write(patch.content_type("application/merge-patch+json"))
-            .await
+        let patch = json!({"metadata": {"annotations": annotations}});
+        let request = http::Request::patch(format!("/api/v1/nodes/{name}"))
+            .header(CONTENT_TYPE, "application/merge-patch+json");
+        self.write(request, &patch).await
     }
 
     /// Evicts a pod as `kubectl drain` does. Write the pod as `web`, or with a namespace as
@@ -179,8 +196,8 @@ impl Cluster {
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/eviction");
         let eviction =
             json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
-        self.write(Request::new(Method::Post, path, UserInfo::admin("admin")).json(eviction))
-            .await
+        let request = json_request(Method::POST, &encode_path(&path));
+        self.write(request, &eviction).await
     }
 
     /// Kills a pod's running containers, which exit with code 137. The pod's restart policy
@@ -192,7 +209,7 @@ impl Cluster {
     /// machine.
     pub fn crash_pod(&self, pod: &str) -> ClusterResult<()> {
         let object = self.object(&pod_key(pod))?;
-        if !self.members.kill_containers(Pod(&object)) {
+        if !self.cluster.members.kill_containers(Pod(&object)) {
             return Err(Error::new(
                 ErrorKind::Invalid,
                 format!("pod {pod} has no running container in this process"),
@@ -203,6 +220,7 @@ impl Cluster {
 
     fn object(&self, key: &ObjectKey) -> ClusterResult<Value> {
         let found = self
+            .cluster
             .server()
             .replica
             .view()
@@ -211,11 +229,9 @@ impl Cluster {
         found.ok_or_else(|| Status::not_found(&key.resource, &key.name).into())
     }
 
-    async fn write(&self, request: Request) -> ClusterResult<()> {
-        self.request(request)
-            .await
-            .failure()
-            .map_or(Ok(()), |status| Err(status.into()))
+    async fn write(&self, request: http::request::Builder, body: &Value) -> ClusterResult<()> {
+        let client = self.cluster.api();
+        client.submit(request, body.to_string()).await.map(drop)
     }
 }
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use coracle_api::cluster::aggregation::METRICS_GROUP;
+use coracle_api::codec::percent;
 use coracle_api::json::{items, text};
-use coracle_api::{Method, Object, Quantity, Request, UserInfo};
+use coracle_api::{Object, Quantity};
 use coracle_base::Timestamp;
 use coracle_member::member_set::Connector;
 use coracle_member_handle::ClusterResult;
@@ -15,6 +16,7 @@ use serde_json::Value;
 
 use super::target::{current_view, pods_of};
 use super::{Cluster, system_time};
+use crate::ApiClient;
 
 /// The recent resource use of one container, from [`Cluster::metrics`].
 #[derive(Clone, Debug, PartialEq)]
@@ -63,15 +65,11 @@ impl ContainerMetrics {
     ) -> BoxFuture<'static, ClusterResult<Vec<Self>>> {
         Box::pin(async move {
             let pods = pods_of(&current_view(&connector).await?, &object)?;
-            let Some(request) = request_for(&pods) else {
+            let Some(target) = target_for(&pods) else {
                 return Ok(Vec::new());
             };
-            let server = connector.server();
-            let response = server.api.respond(request).await;
-            match response.failure() {
-                Some(status) => Err(status.into()),
-                None => Ok(Self::of_pods(&response.value(), &pods)),
-            }
+            let list: Value = ApiClient::new(connector, None).read(&target).await?;
+            Ok(Self::of_pods(&list, &pods))
         })
     }
 
@@ -101,9 +99,9 @@ impl ContainerMetrics {
     }
 }
 
-/// Builds one request that covers these pods, or `None` if there are none. It selects the labels
-/// that they all have, because their namespace may hold thousands of others.
-fn request_for(pods: &[Arc<Object>]) -> Option<Request> {
+/// Returns the path and query of one request for these pods, or `None` if there are none. It selects
+/// the labels that they all have, because their namespace may hold thousands of others.
+fn target_for(pods: &[Arc<Object>]) -> Option<String> {
     let first = pods.first()?;
     let mut shared = Vec::new();
     for (label, value) in &first.metadata().labels {
@@ -114,6 +112,6 @@ fn request_for(pods: &[Arc<Object>]) -> Option<Request> {
     }
     let namespace = &first.key().namespace;
     let path = format!("/apis/{METRICS_GROUP}/v1beta1/namespaces/{namespace}/pods");
-    let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
-    Some(request.query("labelSelector", shared.join(",")))
+    let selector = percent::encode(shared.join(","), "");
+    Some(format!("{path}?labelSelector={selector}"))
 }

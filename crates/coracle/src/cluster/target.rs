@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_api::name::path_segment_name;
 use coracle_api::resources::{
     CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
     STATEFUL_SETS,
@@ -24,23 +25,21 @@ const WORKLOADS: [GroupResource; 7] = [
 ];
 
 /// An object that need not exist.
-pub(super) struct Target<'a> {
-    pub(super) resource: &'a Resource,
-    pub(super) key: ObjectKey,
+pub(crate) struct Target<'a> {
+    pub(crate) resource: &'a Resource,
+    pub(crate) key: ObjectKey,
 }
 
 impl<'a> Target<'a> {
     /// Parses `KIND/NAME` or `NAMESPACE/KIND/NAME`.
-    pub(super) fn parse(registry: &'a Registry, object: &str) -> ClusterResult<Self> {
-        let invalid = |message| Error::new(ErrorKind::Invalid, message);
-        let (namespace, kind, name) = match object.split('/').collect::<Vec<_>>()[..] {
+    pub(crate) fn parse(registry: &'a Registry, object: &str) -> ClusterResult<Self> {
+        let malformed = || Error::new(ErrorKind::Invalid, format!("{object:?} is not KIND/NAME"));
+        let (namespace, kind, name) = match segments(object).ok_or_else(malformed)?[..] {
             [kind, name] => ("default", kind, name),
             [namespace, kind, name] => (namespace, kind, name),
-            _ => return Err(invalid(format!("{object:?} is not KIND/NAME"))),
+            _ => return Err(malformed()),
         };
-        let resource = registry.by_name(kind);
-        let resource = resource
-            .ok_or_else(|| invalid(format!("the server doesn't have a resource type {kind:?}")))?;
+        let resource = resource_named(registry, kind)?;
         let key = ObjectKey::new(
             resource.group_resource.clone(),
             if resource.namespaced { namespace } else { "" },
@@ -48,6 +47,40 @@ impl<'a> Target<'a> {
         );
         Ok(Self { resource, key })
     }
+}
+
+/// Returns the path of the list that `KIND`, `NAMESPACE/KIND` or `*/KIND` names. The path is not
+/// percent-encoded.
+pub(crate) fn collection_path(registry: &Registry, objects: &str) -> ClusterResult<String> {
+    let malformed = || {
+        let message = format!("{objects:?} is not KIND, NAMESPACE/KIND or */KIND");
+        Error::new(ErrorKind::Invalid, message)
+    };
+    let (namespace, kind) = match segments(objects).ok_or_else(malformed)?[..] {
+        [kind] => (Some("default"), kind),
+        ["*", kind] => (None, kind),
+        [namespace, kind] => (Some(namespace), kind),
+        _ => return Err(malformed()),
+    };
+    let resource = resource_named(registry, kind)?;
+    let namespace = namespace.filter(|_| resource.namespaced);
+    let version = &resource.gvk.group_version;
+    Ok(version.path(&resource.group_resource.resource, namespace, ""))
+}
+
+/// Splits a name at its slashes. Returns `None` if a part would change the meaning of a URL. For
+/// example, a deletion with an empty name would delete all objects of the kind.
+fn segments(name: &str) -> Option<Vec<&str>> {
+    let is_valid = |part: &&str| !part.is_empty() && path_segment_name(part).is_empty();
+    let parts: Vec<&str> = name.split('/').collect();
+    parts.iter().all(is_valid).then_some(parts)
+}
+
+fn resource_named<'a>(registry: &'a Registry, kind: &str) -> ClusterResult<&'a Resource> {
+    registry.by_name(kind).ok_or_else(|| {
+        let message = format!("the server doesn't have a resource type {kind:?}");
+        Error::new(ErrorKind::Invalid, message)
+    })
 }
 
 /// Returns a view with every acknowledged write.

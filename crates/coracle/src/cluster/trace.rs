@@ -1,6 +1,7 @@
 //! One timeline of all containers of a cluster.
 
-use crate::{Cluster, ClusterBuilder, Trace};
+use crate::testing::Trace;
+use crate::{Cluster, ClusterBuilder};
 
 impl ClusterBuilder {
     /// Makes the cluster record what its containers write, and when they start and exit, for

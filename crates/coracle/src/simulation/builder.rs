@@ -26,7 +26,8 @@ const CPU_SPEED_MAX: u32 = 1_000;
 /// ```
 /// use coracle::function::Context;
 /// use coracle::simulation::{FaultKind, Simulation};
-/// use coracle::{Cluster, TraceKind};
+/// use coracle::Cluster;
+/// use coracle::testing::TraceKind;
 ///
 /// // A real test would add its program with `.image("db", include_bytes!("db.wasm").as_slice())`.
 /// let database = |context: Context| async move { context.termination().await };

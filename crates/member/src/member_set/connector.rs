@@ -64,17 +64,29 @@ impl Connector {
         &self,
         member: Option<MemberId>,
         user: UserInfo,
-        mut request: http::Request<axum::body::Body>,
+        request: http::Request<axum::body::Body>,
     ) -> http::Response<axum::body::Body> {
+        match self.try_send(member, user, request).await {
+            Ok(response) => response,
+            Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
+        }
+    }
+
+    /// Like [`Self::send_as`], but fails instead of responding with 503 if the member is not
+    /// running.
+    pub async fn try_send(
+        &self,
+        member: Option<MemberId>,
+        user: UserInfo,
+        mut request: http::Request<axum::body::Body>,
+    ) -> std::io::Result<http::Response<axum::body::Body>> {
         self.spin.note(|| {
             let query = coracle_server::http::query(request.uri().query().unwrap_or_default());
             super::spin::name(request.method().as_str(), request.uri().path(), &query)
         });
         request.extensions_mut().insert(Trusted(user));
-        match self.servers.connect(member).await {
-            Ok(server) => respond(server, request).await,
-            Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
-        }
+        let server = self.servers.connect(member).await?;
+        Ok(respond(server, request).await)
     }
 
     /// Serves HTTPS on a free port of 127.0.0.1. Clients authenticate as usual, and all their

@@ -40,7 +40,7 @@ fn invalid(message: String) -> Error {
 }
 
 impl MemberSet {
-    /// Injects a fault; see `Cluster::inject`.
+    /// Injects a fault; see `Faults::inject`.
     pub async fn inject(&self, fault: WorkloadFault) -> ClusterResult<FaultId> {
         let network = self.faulty_network()?;
         let validated = fault.validate();
@@ -65,7 +65,7 @@ impl MemberSet {
         Ok(id)
     }
 
-    /// Heals a fault; see `Cluster::heal`.
+    /// Heals a fault; see `Faults::heal`.
     pub async fn heal(&self, id: FaultId) -> ClusterResult<()> {
         let network = self.faulty_network()?;
         let fault = self.active_faults.lock().by_id.remove(&id);

@@ -47,7 +47,7 @@ impl MemberSet {
             .iter()
             .flat_map(|name| services::applications(name).map(|request| (name, request)))
         {
-            if let Some(status) = self.request(request).await.failure() {
+            if let Some(status) = self.server().api.respond(request).await.failure() {
                 let message = format!(
                     "the host's Service {name:?} cannot be applied: {}",
                     status.message

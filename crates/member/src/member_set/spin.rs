@@ -145,15 +145,6 @@ pub(super) fn name(method: &str, path: &str, query: &[(String, String)]) -> Stri
     format!("{} {path}", if is_watch { "WATCH" } else { method })
 }
 
-/// Like [`name`], for a plain request.
-pub(super) fn name_of(request: &coracle_api::Request) -> String {
-    name(
-        &format!("{:?}", request.method).to_uppercase(),
-        &request.path,
-        &request.query,
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,14 +10,14 @@ use std::time::Duration;
 use axum::body::Body;
 use coracle_api::name::path_segment_name;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, kind_of};
-use coracle_api::{Method, ObjectKey, Reason, Registry, Request, Status, UserInfo};
+use coracle_api::{Method, ObjectKey, Reason, Registry, Request, Status};
 use coracle_apiserver::rbac::check_request;
 use coracle_base::Collect as _;
 use coracle_engine::Published as _;
 use coracle_engine::member_controller::BackupSchedule;
 use coracle_raft::MemberId;
 use coracle_routes::Operation as _;
-use coracle_routes::table::{GetStatus, ListMembers, ListVolumes};
+use coracle_routes::table::{ListMembers, ListVolumes};
 use coracle_routes::types::{ExplainParameters, StatusParameters, StopRiskParameters, StopRisks};
 use coracle_store::View;
 use coracle_volume_driver::list_volumes;
@@ -25,7 +25,7 @@ use coracle_why::{
     AuthorizedView, Explanation, KINDS, Lags, Log, Members, Observations, Overview, Verdicts,
     VolumeRecord,
 };
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::join;
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
@@ -60,17 +60,6 @@ pub(super) async fn status(
 ) -> Overview {
     let caller = Caller::new(server, request).await;
     caller.status(&scope.namespace).await
-}
-
-impl HttpServer {
-    /// Returns what the status route tells an administrator about the whole cluster.
-    pub fn status(self: Arc<Self>) -> BoxFuture<'static, Overview> {
-        Box::pin(async move {
-            let path = GetStatus::ROUTE.full_path();
-            let request = Request::new(Method::Get, path, UserInfo::admin("admin"));
-            status(&self, &request, StatusParameters::default()).await
-        })
-    }
 }
 
 pub(super) async fn verdicts(

@@ -250,7 +250,12 @@ impl Run<'_> {
     }
 
     async fn send(&self, request: Request) -> Result<(), Error> {
-        while let Some(status) = self.cluster.request(request.clone()).await.failure() {
+        loop {
+            // Each attempt may go to another member.
+            let server = self.cluster.server();
+            let Some(status) = server.api.respond(request.clone()).await.failure() else {
+                break;
+            };
             match status.code {
                 // An earlier fault has removed the pod, or a disruption budget protects it.
                 404 | 429 if request.path.ends_with("/eviction") => break,

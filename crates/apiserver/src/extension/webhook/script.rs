@@ -29,7 +29,7 @@ impl fmt::Debug for WebhookScript {
 impl WebhookScript {
     /// Maps a whole AdmissionReview or ConversionReview to an HTTP response, or to a connection
     /// error.
-    pub fn http(handler: impl Fn(&Value) -> WebhookOutcome + Send + Sync + 'static) -> Self {
+    fn http(handler: impl Fn(&Value) -> WebhookOutcome + Send + Sync + 'static) -> Self {
         Self {
             handler: Arc::new(handler),
             delay: Duration::ZERO,
@@ -64,6 +64,13 @@ impl WebhookScript {
         Self::respond(
             move |request| json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(operations(request).to_string())}),
         )
+    }
+
+    /// Responds with this HTTP status code and text instead of a review, as a broken server or a
+    /// proxy does.
+    pub fn error(code: u16, text: impl Into<String>) -> Self {
+        let text: String = text.into();
+        Self::http(move |_| Ok(Response::text(code, text.clone())))
     }
 
     /// Refuses every connection.

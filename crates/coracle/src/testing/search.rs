@@ -15,7 +15,8 @@ use coracle_search::run::{Invariant, Scenario, StartCluster, Step};
 use coracle_search::search::{self, SearchFailure, SearchSummary};
 use futures_util::FutureExt as _;
 
-use crate::{Cluster, ClusterBuilder, ClusterClock, Error, Fault, IntoManifest, Manifest};
+use crate::testing::Fault;
+use crate::{Cluster, ClusterBuilder, ClusterClock, Error, IntoManifest, Manifest};
 
 /// Finds bugs in a controller by injecting faults.
 ///
@@ -58,7 +59,7 @@ use crate::{Cluster, ClusterBuilder, ClusterClock, Error, Fault, IntoManifest, M
 ///   labels:
 ///     team: red
 /// ";
-/// let failure = coracle::Search::new(coracle::Cluster::builder(), controller)
+/// let failure = coracle::testing::Search::new(coracle::Cluster::builder(), controller)
 ///     .apply(team)
 ///     .run()
 ///     .unwrap_err();
@@ -183,7 +184,7 @@ impl Search {
     ///
     /// ```
     /// # use k8s_openapi::api::core::v1::Secret;
-    /// # let search = coracle::Search::new(coracle::Cluster::builder(), |_| std::future::pending::<()>());
+    /// # let search = coracle::testing::Search::new(coracle::Cluster::builder(), |_| std::future::pending::<()>());
     /// let search = search.invariant("there is at most one key", |objects| {
     ///     objects.list::<Secret>().len() <= 1
     /// });
