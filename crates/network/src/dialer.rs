@@ -5,6 +5,7 @@
 //! nothing touches the operating system unless the destination is outside the cluster.
 
 use std::convert::Infallible;
+use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,8 @@ mod host;
 mod join;
 mod lookups;
 mod names;
+#[cfg(all(feature = "daemon", target_os = "linux"))]
+mod neighbors;
 mod outside;
 #[cfg_attr(
     not(target_os = "linux"),
@@ -63,6 +66,8 @@ pub use lookups::lookup_threads;
 #[cfg(feature = "daemon")]
 pub(crate) use lookups::owner_at;
 use names::Name;
+#[cfg(all(feature = "daemon", target_os = "linux"))]
+pub(crate) use neighbors::{Chosen, Neighbor, choose_or_dial};
 pub(crate) use outside::{OutsideError, dial_host, dial_outside, outside_host};
 #[cfg(target_os = "linux")]
 pub(crate) use policy::Opening;
@@ -482,7 +487,7 @@ enum Reached<T> {
 }
 
 async fn connect(plane: &Arc<DataPlane>, to: &ServicePort) -> Result<ByteStream, OpenError> {
-    match reach(plane, to, |_| None::<Infallible>).await? {
+    match reach(plane, to, |_| ready(None::<Infallible>)).await? {
         Reached::Open(stream) => Ok(stream),
         Reached::Taken(never) => match never {},
     }
@@ -490,10 +495,10 @@ async fn connect(plane: &Arc<DataPlane>, to: &ServicePort) -> Result<ByteStream,
 
 /// Tries each endpoint in turn, and waits for new ones if all refuse. Opens a stream to an endpoint
 /// unless `take` accepts it.
-async fn reach<T>(
+async fn reach<T, Taking: Future<Output = Option<T>>>(
     plane: &Arc<DataPlane>,
     to: &ServicePort,
-    mut take: impl FnMut(&Endpoint) -> Option<T>,
+    mut take: impl FnMut(&Endpoint) -> Taking,
 ) -> Result<Reached<T>, OpenError> {
     if let Some(opened) = builtin_service(plane, to).await {
         return opened.map(Reached::Open);
@@ -501,7 +506,7 @@ async fn reach<T>(
     let mut attempts = Attempts::new(plane, to);
     loop {
         let endpoint = attempts.next().await?;
-        let reached = match take(&endpoint) {
+        let reached = match take(&endpoint).await {
             Some(taken) => Ok(Reached::Taken(taken)),
             None => open(plane, &to.from, &endpoint).await.map(Reached::Open),
         };

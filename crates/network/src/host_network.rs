@@ -3,7 +3,8 @@
 //!
 //! An nftables table redirects cluster traffic to sockets of this process, which passes it to the
 //! Dialer. Routes direct the pod, Service and overflow ranges to this host. Coracle owns the table
-//! and the routes, restores them if another program removes them, and deletes them on exit.
+//! and the routes, restores them if another program removes them, and deletes them on exit. If the
+//! Dialer chooses a container on the client's own bridge, the kernel carries the connection instead.
 //!
 //! Only one process per network namespace can do this. Any other reports a node condition and
 //! otherwise works normally. The process itself needs no privileges, because a helper can change
@@ -35,6 +36,7 @@ use crate::reserved::ReservedPorts;
 use crate::{DataPlane, Range};
 
 mod check;
+mod forwarding;
 mod host_ports;
 mod netlink;
 mod passed_socket;

@@ -773,6 +773,10 @@ impl Runtime for DockerRuntime {
         })
     }
 
+    fn kernel_address(&self, pod: &Uid) -> Option<IpAddr> {
+        self.shared.address(pod)
+    }
+
     fn session(&self, spec: SessionSpec) -> Opening {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move { session::open(&shared, spec).await })

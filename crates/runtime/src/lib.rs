@@ -617,6 +617,13 @@ pub trait Runtime: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Returns the address at which the machine's kernel serves all ports of a pod, so that a client
+    /// needs no stream of this runtime.
+    fn kernel_address(&self, pod: &Uid) -> Option<IpAddr> {
+        let _ = pod;
+        None
+    }
+
     /// Opens a session in a container. See [`Session`] for the guarantees.
     fn session(&self, spec: SessionSpec) -> Opening;
 

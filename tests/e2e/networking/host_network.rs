@@ -314,7 +314,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
         tables.contains("inet mine") && !tables.contains("coracle"),
         "{tables}"
     );
-    let rules = hosts.exec(0, &["iptables-nft", "-t", "mangle", "-S"]).ok();
+    let rules = hosts.exec(0, &["iptables-nft", "-t", "raw", "-S"]).ok();
     assert!(!rules.contains("NFQUEUE"), "{rules}");
     let routes = hosts
         .exec(0, &["ip", "route", "show", "table", "main"])

@@ -31,7 +31,7 @@ pub(crate) async fn join_service(
     loop {
         let mut offered = Some(client);
         let reached = reach(plane, &to, |endpoint| {
-            serve(plane, &to, endpoint, &mut offered)
+            std::future::ready(serve(plane, &to, endpoint, &mut offered))
         })
         .await?;
         let unserved = match (reached, offered) {

@@ -14,6 +14,7 @@ use coracle_api::{ObjectKey, Revision};
 use coracle_base::Collect as _;
 use coracle_store::View;
 
+use super::queue::{FORWARDED, QUEUED};
 use crate::dialer::{self, Opening, Protocol};
 use crate::reporter::Reporter;
 use crate::{DataPlane, Range};
@@ -98,6 +99,10 @@ pub(super) fn write(text: &mut String, rules: &[PodRules]) {
         }
     }
     text.push_str("  chain policies {\n    type filter hook forward priority -5; policy accept;\n");
+    // The Dialer has applied the policies to a SYN that it forwards. A SYN that has passed the queue
+    // without a verdict gets here only through the entry of an earlier connection.
+    let _ = writeln!(text, "    meta mark {FORWARDED} accept");
+    let _ = writeln!(text, "    meta mark {QUEUED} drop");
     let _ = writeln!(text, "    ct state established,related accept\n{jumps}  }}");
 }
 
@@ -240,6 +245,7 @@ mod tests {
              ip saddr 192.0.2.0/24 ip saddr != 192.0.2.7/32 tcp dport 80-90 return\n    \
              meta l4proto tcp reject with tcp reset\n    reject\n  }\n  \
              chain policies {\n    type filter hook forward priority -5; policy accept;\n    \
+             meta mark 1668219395 accept\n    meta mark 1668219393 drop\n    \
              ct state established,related accept\n    ip saddr 10.42.1.2 jump out_0a2a0102\n    \
              ip daddr 10.42.1.2 jump in_0a2a0102\n  }\n"
         );

@@ -31,7 +31,8 @@ use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::check::Probe;
-use super::queue::Queue;
+use super::forwarding::Forwarding;
+use super::queue::{Queue, Syn, Verdict};
 use super::tracking::Tracking;
 use super::{Condition, lock, passed_socket, tools};
 use crate::Range;
@@ -135,9 +136,10 @@ impl Executor {
             HostCommand::Probe(probe, limit) => probe.run(limit).await,
             HostCommand::RelayQueue(port) => {
                 let queue = Queue::bind()?;
+                let forwarding = Forwarding::open()?;
                 let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
                 let source = stream.local_addr()?;
-                coracle_os::task::spawn(relay(queue, stream));
+                coracle_os::task::spawn(relay(queue, forwarding, stream));
                 Ok(source.to_string())
             }
         }
@@ -153,18 +155,25 @@ impl Executor {
 
 /// Relays packets and verdicts between the queue and a stream. A helper cannot simply hand over the
 /// queue's socket, because the kernel checks privileges on every verdict.
-async fn relay(queue: Queue, mut stream: TcpStream) -> io::Result<()> {
+async fn relay(queue: Queue, forwarding: Forwarding, mut stream: TcpStream) -> io::Result<()> {
+    let forwarding = Mutex::new(forwarding);
     stream.set_nodelay(true)?;
     let (input, mut output) = stream.split();
     let packets = async {
         loop {
-            send(&mut output, &queue.next().await?).await?;
+            let syn = queue.next().await?;
+            let question = forwarding.lock().ask(syn);
+            match question {
+                Some(question) => send(&mut output, &question).await?,
+                None => queue.decide(syn.id, Verdict::Drop).await?,
+            }
         }
     };
     let verdicts = async {
         let mut input = BufReader::new(input);
-        while let Some((id, verdict)) = receive(&mut input).await? {
-            queue.decide(id, verdict).await?;
+        while let Some((syn, verdict)) = receive::<(Syn, Verdict)>(&mut input).await? {
+            let verdict = forwarding.lock().apply(syn, verdict);
+            queue.decide(syn.id, verdict).await?;
         }
         Ok(())
     };

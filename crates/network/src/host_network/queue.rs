@@ -2,7 +2,7 @@
 //! verdict.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
@@ -11,9 +11,10 @@ use super::netlink::{self, AF_INET, MESSAGE_MAX, NLM_F_ACK, attribute, find, req
 
 /// The number of the queue.
 pub(super) const NUMBER: u16 = 25_455;
-/// The mark that sends a packet to the queue, and the mark of a refused one.
+/// The mark that sends a packet to the queue, and the marks of a refused and a forwarded one.
 pub(super) const QUEUED: u32 = 0x636f_0201;
 pub(super) const REFUSED: u32 = 0x636f_0202;
+pub(super) const FORWARDED: u32 = 0x636f_0203;
 
 // The constants come from Linux's `nfnetlink_queue.h`.
 const MESSAGE_VERDICT: u16 = 0x301;
@@ -29,22 +30,52 @@ const PACKET_HEAD: u16 = 1;
 const VERDICT_HEAD: u16 = 2;
 const MARK: u16 = 3;
 const PAYLOAD: u16 = 10;
-/// Enough for the longest IPv4 header and both TCP ports.
-const COPIED_BYTES: u8 = 64;
+/// Enough for the longest IPv4 header, both TCP ports and the sequence number.
+const COPIED_BYTES: u8 = 68;
 
 /// A SYN that the kernel holds.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Syn {
     pub(super) id: u32,
-    pub(super) from: SocketAddr,
-    pub(super) to: SocketAddr,
+    pub(super) from: SocketAddrV4,
+    pub(super) to: SocketAddrV4,
+    pub(super) sequence: u32,
+}
+
+impl Syn {
+    /// Reads the beginning of a TCP segment in IPv4.
+    fn parse(id: u32, packet: &[u8]) -> Option<Self> {
+        let segment = packet.get(usize::from(packet.first()? & 0xf) * 4..)?;
+        let end = |address: usize, port: usize| {
+            let address = Ipv4Addr::from(*packet.get(address..)?.first_chunk::<4>()?);
+            let port = u16::from_be_bytes(*segment.get(port..)?.first_chunk()?);
+            Some(SocketAddrV4::new(address, port))
+        };
+        Some(Self {
+            id,
+            from: end(12, 0)?,
+            to: end(16, 2)?,
+            sequence: u32::from_be_bytes(*segment.get(4..)?.first_chunk()?),
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Verdict {
+    /// Redirect the connection to this process.
     Accept,
+    /// Let the kernel carry the connection.
+    Forward(Route),
     Refuse,
     Drop,
+}
+
+/// Where the kernel sends a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Route {
+    pub(super) endpoint: SocketAddrV4,
+    /// The address that the endpoint sees instead of the client's.
+    pub(super) source: Option<Ipv4Addr>,
 }
 
 /// The reader of the queue. Packets pass unchecked while the queue is full or has no reader.
@@ -86,9 +117,9 @@ impl Queue {
                 continue;
             };
             let id = u32::from_be_bytes(*id);
-            match find(packet, PAYLOAD).and_then(ends) {
-                Some((from, to)) => return Ok(Syn { id, from, to }),
-                None => self.decide(id, Verdict::Accept).await?,
+            match find(packet, PAYLOAD).and_then(|payload| Syn::parse(id, payload)) {
+                Some(syn) => return Ok(syn),
+                None => self.decide(id, Verdict::Drop).await?,
             }
         }
     }
@@ -98,10 +129,10 @@ impl Queue {
         let head = [u32::from(verdict != Verdict::Drop), id]
             .map(u32::to_be_bytes)
             .concat();
-        let mark = if verdict == Verdict::Refuse {
-            REFUSED
-        } else {
-            0
+        let mark = match verdict {
+            Verdict::Refuse => REFUSED,
+            Verdict::Forward(_) => FORWARDED,
+            Verdict::Accept | Verdict::Drop => 0,
         };
         let attributes = [
             attribute(VERDICT_HEAD, &head),
@@ -112,17 +143,4 @@ impl Queue {
             .await
             .map(drop)
     }
-}
-
-/// The source and the destination of a TCP segment in IPv4.
-fn ends(packet: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
-    let ports = usize::from(packet.first()? & 0xf) * 4;
-    let end = |address: usize, port: usize| {
-        let port = u16::from_be_bytes(*packet.get(port..)?.first_chunk()?);
-        Some(SocketAddr::from((
-            *packet.get(address..)?.first_chunk::<4>()?,
-            port,
-        )))
-    };
-    end(12, ports).zip(end(16, ports + 2))
 }

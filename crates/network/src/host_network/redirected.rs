@@ -23,10 +23,12 @@ use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::forwarding::Question;
+use super::policy_rules;
 use super::privileged::{self, HostCommand, Privileged};
-use super::queue::{Syn, Verdict};
+use super::queue::{Route, Syn, Verdict};
 use crate::copy::copy_bidirectional;
-use crate::dialer::{self, DATAGRAM_MAX, Protocol, Resolved};
+use crate::dialer::{self, Chosen, DATAGRAM_MAX, Neighbor, Protocol, Resolved};
 use crate::scale_to_zero::is_scaled;
 use crate::services::{Ends, Flow, Flows};
 use crate::{DataPlane, accept, dns};
@@ -76,12 +78,16 @@ impl Handshakes {
             let (verdicts, mut decided) = mpsc::channel(HANDSHAKES_MAX);
             let reading = async {
                 let mut input = BufReader::new(input);
-                while let Ok(Some(syn)) = privileged::receive::<Syn>(&mut input).await {
+                while let Ok(Some(question)) = privileged::receive::<Question>(&mut input).await {
+                    let syn = question.syn;
                     if let Some(verdict) = self.begin(&plane, syn) {
-                        let _ = verdicts.send((syn.id, verdict)).await;
+                        let _ = verdicts.send((syn, verdict)).await;
                     } else {
-                        let deciding =
-                            Arc::clone(&self).decide(Arc::clone(&plane), syn, verdicts.clone());
+                        let deciding = Arc::clone(&self).decide(
+                            Arc::clone(&plane),
+                            question,
+                            verdicts.clone(),
+                        );
                         coracle_os::task::spawn(closed.clone().run_until_cancelled_owned(deciding));
                     }
                 }
@@ -101,9 +107,10 @@ impl Handshakes {
 
     /// Returns the verdict for a SYN that needs no dial. For any other SYN, adds an entry and
     /// returns `None`.
-    fn begin(&self, plane: &DataPlane, Syn { from, to, .. }: Syn) -> Option<Verdict> {
+    fn begin(&self, plane: &DataPlane, syn: Syn) -> Option<Verdict> {
+        let (from, to) = ends(syn);
         // Scaling up from zero may outlast the client's connect timeout, so accept such connections
-        // at once.
+        // at once. The process then also sees when they end, and so when the Service is idle.
         let resolved = dialer::resolved(plane, from.ip(), to, Protocol::Tcp);
         let may_start =
             matches!(resolved, Resolved::Service(port) if is_scaled(plane, &port.service));
@@ -122,24 +129,51 @@ impl Handshakes {
     async fn decide(
         self: Arc<Self>,
         plane: Arc<DataPlane>,
-        syn: Syn,
-        verdicts: mpsc::Sender<(u32, Verdict)>,
+        question: Question,
+        verdicts: mpsc::Sender<(Syn, Verdict)>,
     ) {
-        let ends = (syn.from, syn.to);
-        let taken = CancellationToken::new();
-        let Some(backend) = dial(&plane, syn.from.ip(), syn.to).await else {
+        let syn = question.syn;
+        let (from, to) = ends(syn);
+        let ends = (from, to);
+        let neighbor_of = question.may_forward.then_some(*syn.from.ip());
+        let finish = |verdict| {
             self.0.lock().remove(&ends);
-            let _ = verdicts.send((syn.id, Verdict::Refuse)).await;
-            return;
+            verdicts.send((syn, verdict))
         };
+        let backend = match dial(&plane, from.ip(), to, neighbor_of).await {
+            Some(Chosen::Stream(backend)) => backend,
+            Some(Chosen::Neighbor(neighbor)) => {
+                let _ = finish(Verdict::Forward(route_to(neighbor))).await;
+                return;
+            }
+            None => {
+                let _ = finish(Verdict::Refuse).await;
+                return;
+            }
+        };
+        let taken = CancellationToken::new();
         // Store the backend before releasing the SYN, so that the listener finds it.
         self.0
             .lock()
             .insert(ends, Some((backend, taken.clone().drop_guard())));
-        let _ = verdicts.send((syn.id, Verdict::Accept)).await;
+        let _ = verdicts.send((syn, Verdict::Accept)).await;
         if timeout(HANDSHAKE_TIMEOUT, taken.cancelled()).await.is_err() {
             self.0.lock().remove(&ends);
         }
+    }
+}
+
+fn ends(syn: Syn) -> Ends {
+    (syn.from.into(), syn.to.into())
+}
+
+fn route_to(neighbor: Neighbor) -> Route {
+    // The kernel must see the replies to translate them back. If it does not see the packets within
+    // a bridge, they have to be addressed to the host.
+    let is_blind = policy_rules::blind().is_some();
+    Route {
+        endpoint: neighbor.address,
+        source: is_blind.then_some(neighbor.gateway),
     }
 }
 
@@ -230,13 +264,29 @@ fn original_destination_of(stream: &TcpStream) -> Option<SocketAddr> {
     (Some(original) != stream.local_addr().ok()).then_some(original)
 }
 
-async fn dial(plane: &Arc<DataPlane>, from: IpAddr, to: SocketAddr) -> Option<ByteStream> {
+/// Connects to a destination. With `neighbor_of`, it opens no stream to a Service's endpoint on the
+/// bridge of that client.
+async fn dial(
+    plane: &Arc<DataPlane>,
+    from: IpAddr,
+    to: SocketAddr,
+    neighbor_of: Option<Ipv4Addr>,
+) -> Option<Chosen> {
     let dialed = if !may_enter(plane, to.ip()) {
         Err(OpenError::other("the address is outside the cluster"))
     } else if is_dns(plane, to) {
-        Ok(dns::connect(plane, dialer::owner_at(plane, from)))
+        let owner = dialer::owner_at(plane, from);
+        Ok(Chosen::Stream(dns::connect(plane, owner)))
     } else {
-        dialer::dial_resolved(plane, &dialer::resolved(plane, from, to, Protocol::Tcp)).await
+        let resolved = dialer::resolved(plane, from, to, Protocol::Tcp);
+        match (resolved, neighbor_of) {
+            (Resolved::Service(port), Some(client)) => {
+                dialer::choose_or_dial(plane, port, client).await
+            }
+            (resolved, _) => dialer::dial_resolved(plane, &resolved)
+                .await
+                .map(Chosen::Stream),
+        }
     };
     dialed
         .inspect_err(
@@ -264,12 +314,11 @@ async fn join(
         .remove(&(from, to))
         .flatten()
         .map(|(backend, _)| backend);
-    let backend = if waiting.is_some() {
-        waiting
-    } else {
-        dial(plane, from.ip(), to).await
+    let backend = match waiting {
+        Some(backend) => Some(Chosen::Stream(backend)),
+        None => dial(plane, from.ip(), to, None).await,
     };
-    let Some(backend) = backend else {
+    let Some(Chosen::Stream(backend)) = backend else {
         return refuse(client.socket());
     };
     if let Err(error) = copy_bidirectional(client, backend.compat()).await {

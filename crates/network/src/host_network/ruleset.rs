@@ -16,9 +16,9 @@ use crate::Range;
 pub(crate) const TABLE: &str = "coracle";
 /// The priority of the NAT chains, which run before Docker's.
 const NAT: i32 = -105;
-/// The priority of the marking chains. They run before iptables' `mangle` table, which queues the
-/// marked packets.
-const MARKING: i32 = -155;
+/// The priority of the marking chains. They run before iptables' `raw` table, which queues the
+/// marked packets. Connection tracking comes later, so it finds the entry that a verdict creates.
+const MARKING: i32 = -305;
 
 /// The ranges to redirect, and their target ports.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -38,7 +38,25 @@ pub struct SourceNat {
 struct State {
     /// The port that has been free longest comes first.
     free: VecDeque<u16>,
-    silent: BTreeMap<(Ipv4Addr, SocketAddrV4), Instant>,
+    silent: Silent,
+}
+
+/// The clients and destinations between which a translated connection has recently got no answer.
+#[derive(Debug, Default)]
+pub(super) struct Silent(BTreeMap<(Ipv4Addr, SocketAddrV4), Instant>);
+
+impl Silent {
+    pub(super) fn has(&self, client: Ipv4Addr, to: SocketAddrV4) -> bool {
+        let since = self.0.get(&(client, to));
+        since.is_some_and(|since| since.elapsed() < SILENT_FOR)
+    }
+
+    pub(super) fn add(&mut self, client: Ipv4Addr, to: SocketAddrV4) {
+        if self.0.len() >= SILENT_MAX {
+            self.0.clear();
+        }
+        self.0.insert((client, to), Instant::now());
+    }
 }
 
 struct Port(u16, Arc<SourceNat>);
@@ -54,7 +72,7 @@ impl SourceNat {
     pub fn new(privileged: Arc<Privileged>, gateway: Ipv4Addr) -> Arc<Self> {
         let state = State {
             free: (0..PORTS).map(|port| u16::MAX - port).collect(),
-            silent: BTreeMap::new(),
+            silent: Silent::default(),
         };
         Arc::new(Self {
             privileged,
@@ -74,13 +92,7 @@ impl SourceNat {
         client: Ipv4Addr,
         to: SocketAddrV4,
     ) -> io::Result<ByteStream> {
-        if self
-            .state
-            .lock()
-            .silent
-            .get(&(client, to))
-            .is_some_and(|since| since.elapsed() < SILENT_FOR)
-        {
+        if self.state.lock().silent.has(client, to) {
             return Err(io::ErrorKind::TimedOut.into());
         }
         let port = Port(
@@ -100,11 +112,7 @@ impl SourceNat {
             .execute(HostCommand::Translate { own, to, client })
             .await?;
         let Ok(connected) = timeout(HANDSHAKE_TIMEOUT, socket.connect(to.into())).await else {
-            let silent = &mut self.state.lock().silent;
-            if silent.len() >= SILENT_MAX {
-                silent.clear();
-            }
-            silent.insert((client, to), Instant::now());
+            self.state.lock().silent.add(client, to);
             return Err(io::ErrorKind::TimedOut.into());
         };
         // The port returns to the pool only when the stream is dropped.

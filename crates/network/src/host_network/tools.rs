@@ -104,7 +104,7 @@ impl Rule {
         let mark = queue::QUEUED;
         let number = queue::NUMBER;
         Self {
-            table: "mangle",
+            table: "raw",
             words: format!(
                 "{chain} -m mark --mark {mark} -j NFQUEUE --queue-num {number} --queue-bypass"
             ),

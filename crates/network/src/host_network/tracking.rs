@@ -1,5 +1,5 @@
 //! The kernel's connection tracking, which records the original destination of redirected
-//! datagrams, and translates the source of connections.
+//! datagrams, and translates the addresses of connections.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -7,8 +7,10 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use socket2::Socket;
 
 use super::netlink::{self, NLM_F_ACK, attribute, find, nested, request, round_trip};
+use super::queue::Route;
 
-// The constants come from Linux's `nfnetlink_conntrack.h`.
+// The constants come from Linux's `nfnetlink_conntrack.h`, `nf_conntrack_common.h` and
+// `nf_conntrack_tcp.h`.
 const CONNTRACK_NEW: u16 = 0x100;
 const CONNTRACK_GET: u16 = 0x101;
 const CONNTRACK_DELETE: u16 = 0x102;
@@ -17,9 +19,19 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const PROTOCOL_INFO: u16 = 4;
 const NAT_SOURCE: u16 = 6;
 const TIMEOUT: u16 = 7;
+const NAT_DESTINATION: u16 = 13;
 const NAT_FIRST_ADDRESS: u16 = 1;
+const NAT_PORTS: u16 = 3;
+const NAT_FIRST_PORT: u16 = 1;
+const PROTOCOL_INFO_TCP: u16 = 1;
+const TCP_FLAGS_ORIGINAL: u16 = 4;
+const TCP_FLAGS_REPLY: u16 = 5;
+const BE_LIBERAL: u8 = 8;
+const SEEN_REPLY: u32 = 2;
 const TUPLE_ADDRESSES: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const SOURCE: u16 = 1;
@@ -64,27 +76,77 @@ impl Tracking {
         to: SocketAddrV4,
         client: Ipv4Addr,
     ) -> io::Result<()> {
-        let entry = [
-            tuple(TUPLE_ORIGINAL, TCP, own, to),
-            tuple(TUPLE_REPLY, TCP, to, own),
-            attribute(TIMEOUT, &UNUSED_SECONDS.to_be_bytes()),
-            nested(
-                NAT_SOURCE,
-                &[attribute(NAT_FIRST_ADDRESS, &client.octets())],
-            ),
+        // The kernel keeps the entry of the port's previous connection for two minutes.
+        self.forget(own, to);
+        self.create(own, to, &[source(client)])
+    }
+
+    /// Sends the next TCP connection from `client` to `to` along a route.
+    pub(super) fn forward(
+        &self,
+        client: SocketAddrV4,
+        to: SocketAddrV4,
+        route: Route,
+    ) -> io::Result<()> {
+        let port = attribute(NAT_FIRST_PORT, &route.endpoint.port().to_be_bytes());
+        let endpoint = [
+            attribute(NAT_FIRST_ADDRESS, &route.endpoint.ip().octets()),
+            nested(NAT_PORTS, &[port]),
         ];
-        // The kernel keeps the entry of the port's previous connection for two minutes, so delete
-        // it first. An error usually means that there was none.
+        // The kernel would not translate a segment that it finds outside the window, and the
+        // receiver would answer that segment with a reset. Each value is the flags and their mask.
+        let flags = [TCP_FLAGS_ORIGINAL, TCP_FLAGS_REPLY]
+            .map(|direction| attribute(direction, &[BE_LIBERAL, BE_LIBERAL]));
+        let mut settings = vec![
+            nested(NAT_DESTINATION, &endpoint),
+            nested(PROTOCOL_INFO, &[nested(PROTOCOL_INFO_TCP, &flags)]),
+        ];
+        settings.extend(route.source.map(source));
+        self.create(client, to, &settings)
+    }
+
+    /// Whether the other side of a TCP connection has sent anything.
+    pub(super) fn is_answered(&self, from: SocketAddrV4, to: SocketAddrV4) -> bool {
+        let connection = [tuple(TUPLE_ORIGINAL, TCP, from, to)];
+        let Ok(entry) = round_trip(&self.0, &request(CONNTRACK_GET, 0, 0, &connection)) else {
+            return false;
+        };
+        let status = find(&entry, STATUS).and_then(<[u8]>::first_chunk);
+        status.is_some_and(|status| u32::from_be_bytes(*status) & SEEN_REPLY != 0)
+    }
+
+    /// Deletes the entry of a TCP connection.
+    pub(super) fn forget(&self, from: SocketAddrV4, to: SocketAddrV4) {
+        let connection = [tuple(TUPLE_ORIGINAL, TCP, from, to)];
+        // An error usually means that there was none.
         let _ = round_trip(
             &self.0,
-            &request(CONNTRACK_DELETE, NLM_F_ACK, 0, &entry[..1]),
+            &request(CONNTRACK_DELETE, NLM_F_ACK, 0, &connection),
         );
+    }
+
+    /// Creates the entry of a TCP connection that has not begun.
+    fn create(&self, from: SocketAddrV4, to: SocketAddrV4, settings: &[Vec<u8>]) -> io::Result<()> {
+        let entry = [
+            tuple(TUPLE_ORIGINAL, TCP, from, to),
+            tuple(TUPLE_REPLY, TCP, to, from),
+            attribute(TIMEOUT, &UNUSED_SECONDS.to_be_bytes()),
+            settings.concat(),
+        ];
         round_trip(
             &self.0,
             &request(CONNTRACK_NEW, NLM_F_ACK | NLM_F_CREATE_EXCL, 0, &entry),
         )
         .map(drop)
     }
+}
+
+/// The setting that replaces a connection's source address.
+fn source(address: Ipv4Addr) -> Vec<u8> {
+    nested(
+        NAT_SOURCE,
+        &[attribute(NAT_FIRST_ADDRESS, &address.octets())],
+    )
 }
 
 fn tuple(kind: u16, protocol: u8, from: SocketAddrV4, to: SocketAddrV4) -> Vec<u8> {
@@ -131,7 +193,7 @@ mod tests {
             0,
             0,
             &[
-                attribute(3, &[0, 0, 1, 0x8a]),
+                attribute(STATUS, &[0, 0, 1, 0x8a]),
                 tuple(TUPLE_ORIGINAL, UDP, from, to),
             ],
         )

@@ -7,7 +7,7 @@
 //! wins.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::Uid;
@@ -379,6 +379,14 @@ impl Runtime for Runtimes {
         } else {
             self.of_pod(pod).responder(spec)
         }
+    }
+
+    fn kernel_address(&self, pod: &Uid) -> Option<IpAddr> {
+        // A guest's idle clients move to another pod when it terminates, which needs a stream.
+        if self.known.guests.are_in(pod) {
+            return None;
+        }
+        self.of_pod(pod).kernel_address(pod)
     }
 
     fn session(&self, spec: SessionSpec) -> Opening {
