@@ -97,7 +97,7 @@ mod predicates;
 mod tests;
 
 pub use builtin::*;
-pub use predicates::{AnyObject, HostPort, PortProtocol, READY, SERVICE_NAME_LABEL};
+pub use predicates::{AnyObject, HostPort, ObjectList, PortProtocol, READY, SERVICE_NAME_LABEL};
 
 /// Converts a field such as `minReadySeconds` to a duration. A negative number counts as zero.
 pub fn seconds(number: i64) -> Duration {

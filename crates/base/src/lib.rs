@@ -8,6 +8,7 @@ mod backoff;
 mod collections;
 mod delay_queue;
 mod panic;
+mod quorum;
 mod rng;
 mod time;
 mod token_bucket;
@@ -17,6 +18,7 @@ pub use backoff::Backoff;
 pub use collections::{Collect, LookupMap, OrderBy};
 pub use delay_queue::DelayQueue;
 pub use panic::{Panic, caught};
+pub use quorum::majority;
 pub use rng::Rng;
 pub use time::{
     Instant, Now, ParseTimestampError, Timestamp, exact_duration, human_duration, parse_duration,

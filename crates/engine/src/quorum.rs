@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_base::Instant;
+use coracle_base::{Instant, majority};
 use coracle_raft::MemberId;
 
 /// How often a member without a leader checks its links to the voters.
@@ -120,7 +120,8 @@ impl QuorumMonitor {
             *due = now + LED_CHECK_EVERY;
         }
         down.retain(|(member, _)| self.voters.contains(member));
-        let has_majority = is_led || down.len() * 2 < self.voters.len();
+        let reachable = self.voters.len().saturating_sub(down.len());
+        let has_majority = is_led || reachable >= majority(self.voters.len());
         self.failed = if has_majority {
             0
         } else {

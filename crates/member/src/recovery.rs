@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::attribute;
+use coracle_base::majority;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, LogFile, MARK, Remedy, lock, reset_to_snapshot};
 use coracle_engine::recovery::{self, NewCluster, SurvivorId, UnreadableEntry};
@@ -320,10 +321,10 @@ fn claims_without_majority(view: &View, members: &[MemberRecord]) -> Vec<String>
             continue;
         };
         let copies = &volume.placement.copies;
-        let lost = copies.iter().filter(|copy| is_lost(&copy.node)).count();
+        let left = copies.iter().filter(|copy| !is_lost(&copy.node)).count();
         let claim = object.attribute(attribute::CLAIM);
         // A volume that has never had a writer starts over by itself.
-        if volume.placement.epoch > 0 && 2 * lost >= copies.len() && !claim.is_empty() {
+        if volume.placement.epoch > 0 && left < majority(copies.len()) && !claim.is_empty() {
             claims.push(claim.to_owned());
         }
     }

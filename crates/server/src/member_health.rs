@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use coracle_apiserver::store_quota;
-use coracle_base::Timestamp;
+use coracle_base::{Timestamp, majority};
 use coracle_credentials::tls::ServerCertificate;
 use coracle_engine::settings;
 use coracle_engine::{MemberRecord, Wants, small_members};
@@ -67,7 +67,7 @@ impl ApiServer {
         let mut others = self.member_records();
         others.retain(|it| it.id != own && !self.peers.is_member_unresponsive(it.id));
         let votes_left = others.iter().filter(|it| voters.contains(&it.id)).count();
-        voters.contains(&own) && !others.is_empty() && votes_left == voters.len() / 2
+        voters.contains(&own) && !others.is_empty() && votes_left + 1 == majority(voters.len())
     }
 
     /// Returns the role label for this member's node.

@@ -11,7 +11,7 @@ mod rules;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use coracle_base::Timestamp;
+use coracle_base::{Timestamp, majority};
 use serde::{Deserialize, Serialize};
 
 /// The number of copies that a volume has if there are enough nodes.
@@ -221,12 +221,12 @@ pub struct Availability {
 impl Availability {
     /// Whether a majority of the copies is healthy, and has a leader.
     pub fn is_available(self) -> bool {
-        self.has_leader && self.healthy > self.voters / 2
+        self.has_leader && self.healthy >= majority(self.voters)
     }
 
     /// Whether the volume stays available if one more node fails.
     pub fn survives_a_loss(self) -> bool {
-        self.has_leader && self.healthy > self.voters / 2 + 1
+        self.has_leader && self.healthy > majority(self.voters)
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, storage};
+use coracle_base::majority;
 use coracle_volume::ReplicatedVolume;
 use coracle_volume::placement::{CopyState, NodeState, Observed, Outage, PlacedCopy, Placement};
 
@@ -255,7 +256,7 @@ fn how_to_regain_majority(volume: &ReplicatedVolume, observed: &Observed) -> &'s
         .filter_map(|voter| observed.report_of(placement.copy(*voter)?))
         .filter(|report| report.state == CopyState::Lost)
         .count();
-    if lost * 2 < voters.len() {
+    if voters.len() - lost >= majority(voters.len()) {
         "Start the members that hold the other copies. No data is lost that way."
     } else {
         "Too many copies are lost or damaged, so the majority cannot come back by itself."

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use coracle_base::human_duration;
+use coracle_base::{human_duration, majority};
 use serde::{Deserialize, Serialize};
 
 use crate::value::pluralize;
@@ -106,7 +106,7 @@ impl Members {
             .filter(|member| member.votes)
             .map(|member| &*member.name)
             .collect();
-        let needed = voters / 2 + 1;
+        let needed = majority(voters);
         let spare = links.spare_voters(&items);
         let summary = match spare {
             _ if items.len() == 1 => {

@@ -45,6 +45,17 @@ impl<'a> AnyObject<'a> {
     }
 }
 
+/// The accessors of a list of objects, such as a `PodList`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct ObjectList<'a>(pub &'a Value);
+
+impl<'a> ObjectList<'a> {
+    /// The field `items`.
+    pub fn items(self) -> &'a [Value] {
+        crate::json::items(self.0, "items")
+    }
+}
+
 impl<'a> List<'a, Condition<'a>> {
     /// Finds the condition of a type. If there is none, all fields of the result are absent.
     pub fn of_type(mut self, r#type: &str) -> Condition<'a> {

@@ -6,11 +6,13 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use coracle_api::typed::AnyObject;
 use coracle_routes::table::{
     GetStatus, ListMembers, PromoteMember, RemoveMember, StartMember, StopMember, TransferLeader,
 };
 use coracle_routes::types::{Member, MemberList, MemberParameters, MemberStatus, StatusParameters};
 use coracle_routes::{NoBody, Operation};
+use coracle_why::Overview;
 
 use super::claims;
 use super::volume::kept;
@@ -48,7 +50,7 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             if !yes {
                 super::down::confirm_ending(&connection, Some(id)).await?;
             }
-            warn_of_stop(&connection, id).await?;
+            warn_of_stop(&connection, id).await;
             let stopping = async { connection.call(StopMember, &named(id), &()).await };
             let report = super::down::with_progress(&connection, stopping).await?;
             crate::failure::if_any(&report.problems)?;
@@ -230,49 +232,33 @@ async fn transfer(id: u64, selector: &ClusterSelector) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a leader has a majority of running voters. Having a leader is not enough,
-/// because it keeps its role for an election timeout after losing quorum.
-fn has_majority(members: &[Member]) -> bool {
-    let is_running = |id| {
-        members
-            .iter()
-            .any(|member| member.id == id && member.is_running())
-    };
-    let leaders = members.iter().filter(|member| member.is_leader());
-    leaders.filter_map(Member::membership).any(|group| {
-        let running = group.voters.iter().filter(|voter| is_running(voter.0));
-        running.count() > group.voters.len() / 2
-    })
-}
-
-/// Returns whether the responding member has no data directory.
-async fn is_in_memory(connection: &Connection) -> bool {
+/// Returns the status as the responding member sees it.
+async fn status(connection: &Connection) -> Result<Overview> {
     let parameters = StatusParameters {
         namespace: "default".into(),
     };
-    let status = connection.call(GetStatus, &parameters, &()).await;
-    let machine = status.ok().and_then(|status| status.machine);
-    machine.is_some_and(|machine| machine.data_dir.is_none())
+    connection.call(GetStatus, &parameters, &()).await
 }
 
 /// Lists the claims that stopping a member destroys. An in-memory member only has temporary
 /// volumes.
-async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
-    let members = read(connection).await?;
-    let Some(member) = members.iter().find(|member| member.id == id) else {
-        return Ok(());
+async fn warn_of_stop(connection: &Connection, id: u64) {
+    // The stop reports its own error if the member does not respond.
+    let Ok(status) = status(connection).await else {
+        return;
     };
+    let is_in_memory = status.machine.is_some_and(|it| it.data_dir.is_none());
     // Without quorum, a list request would just hang.
-    if has_majority(&members) {
-        let claims = claims::or_note("claims", claims::local(connection, &member.name)).await;
-        if !claims.is_empty() && is_in_memory(connection).await {
-            claims::warn(
-                "The member is in memory, so stopping it destroys the files of these claims:",
-                &claims,
-            );
-        }
+    let members = status.members.filter(coracle_why::Members::has_majority);
+    if is_in_memory
+        && let Some(members) = members
+        && let Some(member) = members.items.iter().find(|member| member.id == id)
+    {
+        claims::warn(
+            "The member is in memory, so stopping it destroys the files of these claims:",
+            &claims::or_note("claims", claims::local(connection, &member.name)).await,
+        );
     }
-    Ok(())
 }
 
 /// Looks up what a removal puts at risk. Only a user who has accepted any loss goes on without it.
@@ -320,7 +306,7 @@ async fn warn_of_pods(connection: &Connection, node: &str) -> bool {
     let pods = claims::items(connection, &path, "pods").await;
     let pods: Vec<String> = pods
         .iter()
-        .filter_map(|pod| claims::name(&pod["metadata"]))
+        .map(|pod| claims::title(AnyObject(pod)))
         .collect();
     let heading = format!(
         "{node} is not responding. If it is only partitioned, these pods keep running there alongside their replacements. Power it off first:"
@@ -381,7 +367,7 @@ async fn remove(id: u64, selector: &ClusterSelector, yes: bool) -> Result<()> {
         );
         let mut names: Vec<String> = secrets
             .iter()
-            .filter_map(|secret| claims::name(&secret["metadata"]))
+            .map(|secret| claims::title(AnyObject(secret)))
             .collect();
         let more = names.split_off(names.len().min(SECRETS_SHOWN)).len();
         if more > 0 {
@@ -421,19 +407,12 @@ async fn promote(id: u64, selector: &ClusterSelector) -> Result<()> {
     connection.call(PromoteMember, &named(id), &()).await?;
     for _ in 0..POLLS_MAX * 2 {
         let members = read(&connection).await?;
-        let groups = members.iter().filter_map(Member::membership);
-        if let Some(voters) = groups
-            .map(|group| &group.voters)
-            .find(|voters| voters.iter().any(|voter| voter.0 == id))
-        {
+        let mut groups = members.iter().filter_map(Member::membership);
+        if groups.any(|group| group.voters.iter().any(|voter| voter.0 == id)) {
             print_line(&format!("Member {id} is now a voter."));
-            if voters.len().is_multiple_of(2) {
-                let have = voters.len();
-                let survive = (voters.len() - 1) / 2;
-                print_line(&format!(
-                    "{have} voters tolerate the loss of {survive}, the same as {} would.",
-                    have - 1
-                ));
+            // Another voter does not always make the cluster survive more.
+            if let Some(members) = status(&connection).await.ok().and_then(|it| it.members) {
+                print_line(&members.summary);
             }
             return Ok(());
         }
@@ -480,40 +459,4 @@ async fn until_changed(
 
 fn named(id: u64) -> MemberParameters {
     MemberParameters { id: Some(id) }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_leader_whose_followers_have_just_stopped_has_no_majority() {
-        let stopped = |id| Member {
-            id,
-            ..Member::default()
-        };
-        let in_role = |id, role| {
-            let membership =
-                json!({"voters": [1, 2, 3], "learners": [], "outgoing": [], "learners_next": []});
-            let status = json!({
-                "id": id, "role": role, "membership": membership,
-                "term": 1, "commit": 1, "applied": 1, "last": 1, "peers": [],
-            });
-            Member {
-                status: serde_json::from_value(status).unwrap(),
-                ..stopped(id)
-            }
-        };
-        let leader = in_role(1, "Leader");
-        let running = |id| in_role(id, "Follower");
-        assert!(has_majority(&[
-            leader.clone(),
-            running(2),
-            stopped(3),
-            stopped(4)
-        ]));
-        assert!(!has_majority(&[leader, stopped(2), stopped(3), running(4)]));
-    }
 }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_base::{Collect as _, Instant};
+use coracle_base::{Collect as _, Instant, majority};
 use coracle_raft::{MemberId, MemberKind, Membership, MembershipChange, PeerStatus, Status};
 
 use crate::membership::members::{MemberRecord, Wants};
@@ -286,7 +286,7 @@ impl Group<'_> {
     /// Whether these voters have a live majority.
     fn is_safe(&self, voters: &[MemberId]) -> bool {
         let awake = voters.iter().filter(|voter| self.is_live(**voter)).count();
-        awake > voters.len() / 2
+        awake >= majority(voters.len())
     }
 }
 

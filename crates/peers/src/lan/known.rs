@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use coracle_base::majority;
 use coracle_disk::DataDirectory;
 use coracle_engine::membership::known_networks::{KnownNetworks, NetworkId};
 use coracle_network::exposure::LocalNetwork;
@@ -156,7 +157,7 @@ impl Lan {
         }
         let present = others + usize::from(voters.contains(&self.network.me));
         let looks_known = self.known.lock().as_ref().is_some_and(|it| it.contains(id));
-        present * 2 > voters.len() || (looks_known && others > 0)
+        present >= majority(voters.len()) || (looks_known && others > 0)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use coracle_base::{Instant, Now};
+use coracle_base::{Instant, Now, majority};
 use raft::eraftpb::MessageType;
 
 use super::{Member, MemberId, Output};
@@ -69,7 +69,7 @@ impl Member {
         let is_active =
             |voter: &&MemberId| peers.iter().any(|peer| peer.id == **voter && peer.active);
         let has_quorum =
-            |voters: &[MemberId]| voters.iter().filter(is_active).count() > voters.len() / 2;
+            |voters: &[MemberId]| voters.iter().filter(is_active).count() >= majority(voters.len());
         let membership = self.membership();
         has_quorum(&membership.voters)
             && (membership.outgoing.is_empty() || has_quorum(&membership.outgoing))

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use coracle_base::{Collect as _, Instant, Now, OrderBy as _};
+use coracle_base::{Collect as _, Instant, Now, OrderBy as _, majority};
 use coracle_raft::{self as raft, MemberId, MemberKind, MembershipChange, ProposalId, Status};
 
 use super::VolumeCopy;
@@ -146,7 +146,8 @@ impl VolumeCopy {
         let mut voters = [roster.voters.as_slice(), &promoted].concat();
         voters.retain(|id| !removed.contains(id));
         // The change could not finish, and would block all writes, without the new majority.
-        let has_majority = voters.iter().filter(|id| is_caught_up(id)).count() > voters.len() / 2;
+        let has_majority =
+            voters.iter().filter(|id| is_caught_up(id)).count() >= majority(voters.len());
         let promotions = promoted.iter().map(|id| ((*id).into(), MemberKind::Voter));
         let removals = removed.iter().map(|id| {
             let kind = if wanted.contains(id) {

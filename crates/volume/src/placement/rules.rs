@@ -1,5 +1,7 @@
 //! The controller's decisions.
 
+use coracle_base::majority;
+
 use super::{
     Availability, COPIES, CopyId, CopyState, Demand, NodeState, Observed, Outage, Pause,
     PlacedCopy, Placement, Report, ReviveError, Roster,
@@ -123,7 +125,7 @@ impl Placement {
         if voters == 0 {
             return None;
         }
-        if healthy <= voters / 2 {
+        if healthy < majority(voters) {
             return Some(Outage::NoMajority { healthy, voters });
         }
         if !has_leader {
@@ -148,11 +150,11 @@ impl Placement {
                 && self.should_vote(copy.id)
                 && observed.report_of(copy).is_some_and(|it| it.stops_soon)
         };
-        let majority = voters.len() / 2 + 1;
+        let needed = majority(voters.len());
         let remaining = healthy().filter(|copy| !takes_vote(copy)).count();
-        if remaining >= majority || !copies().any(takes_vote) {
+        if remaining >= needed || !copies().any(takes_vote) {
             None
-        } else if healthy().count() >= majority {
+        } else if healthy().count() >= needed {
             Some(Pause::Imminent)
         } else {
             Some(Pause::InEffect)
@@ -237,7 +239,7 @@ impl Placement {
             .filter(|voter| observed.is_ready(&voter.node))
             .filter_map(|voter| observed.report_of(voter))
             .filter(|report| report.unreachable.contains(&id));
-        accusers.count() > voters.len() / 2
+        accusers.count() >= majority(voters.len())
     }
 
     /// The group is ahead of the placement if the cluster was restored from a backup. It would

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_base::majority;
+
 use super::{Member, Role};
 
 /// The connections between members that need no relay.
@@ -36,7 +38,7 @@ impl Links {
             self.are_neighbors(one, other)
                 || left().any(|it| self.are_neighbors(one, it) && self.are_neighbors(it, other))
         };
-        let needed = majority(members);
+        let needed = votes_needed(members);
         voters().any(|leader| voters().filter(|it| have_path(leader, it)).count() >= needed)
     }
 
@@ -76,11 +78,11 @@ fn present(members: &[Member]) -> impl Iterator<Item = &Member> {
     members.iter().filter(|it| it.role != Role::Unreachable)
 }
 
-fn majority(members: &[Member]) -> usize {
-    members.iter().filter(|member| member.votes).count() / 2 + 1
+fn votes_needed(members: &[Member]) -> usize {
+    majority(members.iter().filter(|member| member.votes).count())
 }
 
 fn spare_by_count(members: &[Member]) -> Option<usize> {
     let voting = present(members).filter(|member| member.votes).count();
-    voting.checked_sub(majority(members))
+    voting.checked_sub(votes_needed(members))
 }

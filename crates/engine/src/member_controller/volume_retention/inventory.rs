@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use coracle_api::storage::kept::{CopyPosition, KeptFiles};
-use coracle_base::OrderBy as _;
+use coracle_base::{OrderBy as _, majority};
 use serde::{Deserialize, Serialize};
 
 /// The files that the nodes keep of deleted and replaced claims.
@@ -96,7 +96,7 @@ fn is_current(most_advanced_first: &[&HeldFiles]) -> bool {
             let mut copies = most_advanced_first.iter();
             copies.any(|held| held.node == **voter && held.position().is_some())
         };
-        2 * copy.voters.iter().filter(is_present).count() > copy.voters.len()
+        copy.voters.iter().filter(is_present).count() >= majority(copy.voters.len())
     })
 }
 
