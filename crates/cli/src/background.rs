@@ -1,9 +1,11 @@
 //! `--detach`: the CLI starts a copy of itself with its output redirected to a file, and echoes
 //! that file until the member is up.
 
+pub(crate) mod report;
+
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
-use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom};
+use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -11,13 +13,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle_os::{private, process};
 
-use crate::failure::INDENT;
 use crate::manifest::fingerprint;
 use crate::terminal::{interrupted, print_line};
 use crate::{connection, full_disk, server_file};
+use report::{Outcome, ReportFile};
 
-/// The start of the line that tells the foreground process to exit.
-const DETACHED: &str = "Coracle is running in the background;";
 /// The `owner` prefix of an in-memory cluster.
 pub(crate) const IN_MEMORY: &str = "/memory";
 /// How often the output file is polled during startup.
@@ -47,36 +47,31 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
         .stdin(input)
         .stdout(stream()?)
         .stderr(stream()?);
+    let report_file = ReportFile::request(&mut command, &path);
     let mut child =
         process::spawn_detached(&mut command).context("cannot start the background process")?;
     let mut line = String::new();
-    let mut failure: Option<String> = None;
+
     let mut stop = std::pin::pin!(interrupted());
     loop {
         // Check for exit before reading, so that the child's last lines are not missed.
         let exited = child.try_wait()?;
-        // A partial line stays in `line`, and a later read completes it.
-        while let Some(reader) = &mut reader
-            && reader.read_line(&mut line)? > 0
-            && line.ends_with('\n')
-        {
-            let text = line.trim_end();
-            if let Some(error) = text.strip_prefix("error: ") {
-                failure = Some(error.to_owned());
-            } else if let Some(error) = &mut failure
-                && let Some(continuation) = line.strip_prefix(INDENT)
-            {
-                error.push('\n');
-                error.push_str(continuation.trim_end());
-            } else {
-                print_line(text);
-            }
-            if text.starts_with(DETACHED) {
+        // The process reports an error before it prints it. So without a report, the output up to
+        // this length does not have the error, which this process prints itself.
+        let length = path.metadata().map_or(0, |file| file.len());
+        let report = report_file.as_ref().and_then(ReportFile::read);
+        if let Some(reader) = &mut reader {
+            let end = report.as_ref().map_or(length, |report| report.output_bytes);
+            echo(reader, &mut line, end)?;
+        }
+        let failure = match report.map(|report| report.outcome) {
+            Some(Outcome::Started) => {
                 print_line(&format!("Its output goes to {}.", path.display()));
                 return Ok(());
             }
-            line.clear();
-        }
+            Some(Outcome::Failed { message }) => Some(message),
+            None => None,
+        };
         match exited {
             Some(status) if status.success() => return Ok(()),
             Some(status) => {
@@ -87,9 +82,10 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             }
             None => {}
         }
-        // On a full disk the expected line may never be written, so rely on the server file
+        // On a full disk the report may never be written, so rely on the server file
         // instead. An in-memory cluster has no such file, so there is nothing to wait for.
-        if (reader.is_none() || full_disk::is_full(&path))
+        if failure.is_none()
+            && (reader.is_none() || report_file.is_none() || full_disk::is_full(&path))
             && (owner.starts_with(IN_MEMORY)
                 || server_file::read(owner).is_some_and(|server| server.pid == child.id()))
         {
@@ -110,9 +106,24 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
     }
 }
 
+/// Prints the lines that end before the offset `end`. A partial line stays in `line`, and a later
+/// call completes it.
+fn echo(reader: &mut BufReader<File>, line: &mut String, end: u64) -> std::io::Result<()> {
+    let left = end.saturating_sub(reader.stream_position()?);
+    let mut part = reader.take(left);
+    while part.read_line(line)? > 0 && line.ends_with('\n') {
+        print_line(line.trim_end());
+        line.clear();
+    }
+    Ok(())
+}
+
 /// Tells the foreground process to exit. `down` is the command that stops this cluster.
 pub(crate) fn release_terminal(down: &str) {
-    print_line(&format!("{DETACHED} `{down}` stops it."));
+    print_line(&format!(
+        "Coracle is running in the background; `{down}` stops it."
+    ));
+    report::send(Outcome::Started);
 }
 
 /// Returns the directory for the output of all background clusters. That output contains join

@@ -29,7 +29,7 @@ mod workload;
 pub(crate) use coracle_api::annotations::compose::{PROJECT_LABEL, SERVICE_LABEL};
 use coracle_api::json::push;
 use coracle_api::typed::{
-    AnyObject, Container, HostPathVolumeSource, PodSpec, VolumeMount, Workload,
+    AnyObject, Container, EnvVar, HostPathVolumeSource, PodSpec, VolumeMount, Workload,
 };
 use coracle_api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL};
 use coracle_api::workload::pod::escape_references;
@@ -81,7 +81,7 @@ pub(crate) fn volume_name(claim: &Value) -> Option<&str> {
 /// Adds or replaces a variable of a container.
 pub(crate) fn set_variable(container: &mut Value, name: &str, value: &str) {
     if let Some(Value::Array(variables)) = container.get_mut("env") {
-        variables.retain(|variable| variable["name"] != name);
+        variables.retain(|variable| EnvVar(variable).name() != name);
     }
     push(
         container,
@@ -92,6 +92,12 @@ pub(crate) fn set_variable(container: &mut Value, name: &str, value: &str) {
 
 pub(crate) fn pod_of(workload: &Value) -> &Value {
     Workload(workload).spec().template().spec().json()
+}
+
+/// Returns the first container of a workload. Its fields are absent if there is no workload.
+pub(crate) fn main_container(workload: &Value) -> Container<'_> {
+    let mut containers = PodSpec(pod_of(workload)).containers();
+    containers.next().unwrap_or(Container(&Value::Null))
 }
 
 pub(crate) fn host_paths(workload: &Value) -> impl Iterator<Item = &str> {

@@ -641,15 +641,20 @@ pub(crate) fn decode<O: Operation>(response: Response<Bytes>) -> Result<Response
 
 /// Parses a JSON response, or returns the failure's message as an error.
 pub(crate) fn parse_json(code: u16, body: &[u8]) -> Result<Value> {
-    let value: Value = serde_json::from_slice(body).unwrap_or(Value::Null);
     if (200..300).contains(&code) {
-        return Ok(value);
+        return Ok(serde_json::from_slice(body).unwrap_or(Value::Null));
     }
-    let message = match value["message"].as_str() {
-        Some(message) => message.to_owned(),
-        None => format!("the server returned status {code}"),
+    let message = match serde_json::from_slice::<Failure>(body) {
+        Ok(failure) => failure.message,
+        Err(_) => format!("the server returned status {code}"),
     };
     Err(Refusal { code, message }.into())
+}
+
+/// The one field of a Status that webhooks and other servers can be relied on to send.
+#[derive(serde::Deserialize)]
+struct Failure {
+    message: String,
 }
 
 /// A response that reports a failure.

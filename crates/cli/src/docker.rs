@@ -5,6 +5,7 @@
 
 pub(crate) mod digest;
 pub(crate) mod files;
+pub(crate) mod inspect;
 
 #[cfg(target_os = "linux")]
 pub(crate) mod context;
@@ -14,13 +15,14 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_api::json::{entries, items, strings};
 use coracle_api::well_known::NAMESPACE_IMAGE_HOST;
-use serde_json::{Value, json};
+use serde::Deserialize as _;
+use serde_json::json;
 use tokio::process::Command;
 
 use crate::manifest::fingerprint;
 use crate::terminal::note;
+use inspect::{Container, HealthCheck, Image, ImageConfig};
 
 const FILE_NAMES: [&str; 2] = ["Dockerfile", "Containerfile"];
 const NO_COMMAND: &str = "cannot run `docker`, which container images need";
@@ -91,7 +93,10 @@ impl Build {
 
 /// An image in the Engine, as `docker image inspect` describes it.
 #[derive(Clone, Debug)]
-pub(crate) struct LocalImage(Value);
+pub(crate) struct LocalImage {
+    image: Image,
+    config: ImageConfig,
+}
 
 impl LocalImage {
     /// Returns `None` if the Engine lacks the image, or if this machine has no usable Docker.
@@ -107,7 +112,7 @@ impl LocalImage {
         output(&["pull", "--quiet", "--", name]).await.ok()?;
         let image = Self::find(name).await?;
         // The containerd store also takes WebAssembly, which a node must not find there.
-        if image.0["Os"] != "linux" {
+        if image.image.os != "linux" {
             untag(name).await;
             return None;
         }
@@ -116,8 +121,9 @@ impl LocalImage {
 
     async fn inspect(reference: &str) -> Result<Self> {
         let text = output(&["image", "inspect", "--", reference]).await?;
-        let [description]: [Value; 1] = serde_json::from_slice(&text)?;
-        Ok(Self(description))
+        let [image]: [Image; 1] = serde_json::from_slice(&text)?;
+        let config = Option::<ImageConfig>::deserialize(&image.config)?.unwrap_or_default();
+        Ok(Self { image, config })
     }
 
     /// Whether the image is known to be in no registry. Any other should keep its name, so that
@@ -132,23 +138,22 @@ impl LocalImage {
     )]
     pub(crate) async fn is_built_here(&self, name: &str) -> bool {
         // The containerd store gives every image a digest, and reports its origin separately.
-        let origin = &self.0["Identity"];
+        let origin = self.image.identity.as_ref();
         // Older versions do not, but a node can find it out.
         #[cfg(target_os = "linux")]
-        if origin.is_null()
-            && self.0["Descriptor"].is_object()
+        if origin.is_none()
+            && self.image.descriptor.is_some()
             && let Ok(socket) = context::socket()
         {
             return coracle::cli::is_local_image(socket, name).await;
         }
-        let was_built = !items(origin, "Build").is_empty() && items(origin, "Pull").is_empty();
-        was_built || items(&self.0, "RepoDigests").is_empty()
+        let was_built = origin.is_some_and(|it| !it.build.is_empty() && it.pull.is_empty());
+        was_built || self.image.repo_digests.is_empty()
     }
 
     /// Returns the TCP ports of the image's `EXPOSE` instructions.
     pub(crate) fn exposed_ports(&self) -> Vec<u16> {
-        let exposed = self.0["Config"]["ExposedPorts"].as_object();
-        let names = exposed.into_iter().flat_map(serde_json::Map::keys);
+        let names = self.config.exposed_ports.keys();
         names
             .filter_map(|name| name.trim_end_matches("/tcp").parse::<u16>().ok())
             .collect()
@@ -165,9 +170,9 @@ impl LocalImage {
 
     /// Returns the reference that [`Self::pin`] gives the image.
     pub(crate) fn pinned_name(&self, repository: &str) -> String {
-        let image = &self.0;
+        let image = &self.image;
         // The ID may cover an attestation, which has the time of even a fully cached build.
-        let contents = json!([image["Architecture"], image["RootFS"], image["Config"]]);
+        let contents = json!([image.architecture, image.root_fs, image.config]);
         let hash = fingerprint(contents.to_string().as_bytes());
         format!("{repository}:{hash}")
     }
@@ -177,23 +182,21 @@ impl LocalImage {
     }
 
     pub(crate) fn id(&self) -> Result<&str> {
-        self.0["Id"].as_str().context("the image has no ID")
+        self.image.id.as_deref().context("the image has no ID")
     }
 
     /// Returns the paths of the image's `VOLUME` instructions.
     pub(crate) fn volumes(&self) -> Vec<String> {
-        let volumes = entries(&self.0["Config"], "Volumes");
-        volumes.map(|(path, _)| path.clone()).collect()
+        self.config.volumes.keys().cloned().collect()
     }
 
     /// Returns the image's `CMD`.
     pub(crate) fn command(&self) -> Vec<String> {
-        strings(&self.0["Config"], "Cmd")
+        self.config.cmd.clone()
     }
 
-    /// Returns the image's `HEALTHCHECK`, or null.
-    pub(crate) fn health_check(&self) -> &Value {
-        &self.0["Config"]["Healthcheck"]
+    pub(crate) fn health_check(&self) -> &HealthCheck {
+        &self.config.healthcheck
     }
 }
 
@@ -210,18 +213,18 @@ pub(crate) fn is_in_no_registry(name: &str) -> bool {
 }
 
 /// Returns all containers, also the stopped ones, as `docker inspect` describes them.
-pub(crate) async fn containers() -> Result<Vec<Value>> {
+pub(crate) async fn containers() -> Result<Vec<Container>> {
     let ids = container_ids().await?;
     if ids.is_empty() {
         return Ok(Vec::new());
     }
     let inspected = docker(&["container", "inspect"]).args(&ids).output().await;
     let inspected = inspected.context(NO_COMMAND)?;
-    let found: Vec<Value> = serde_json::from_slice(&inspected.stdout).unwrap_or_default();
+    let found: Vec<Container> = serde_json::from_slice(&inspected.stdout).unwrap_or_default();
     // The command fails for a container that has just been removed, but prints the others.
     if found.len() < ids.len() {
         let remaining = container_ids().await?;
-        let is_found = |id: &String| found.iter().any(|container| container["Id"] == *id);
+        let is_found = |id: &String| found.iter().any(|container| container.id == *id);
         ensure!(
             ids.intersection(&remaining).all(is_found),
             "`docker container inspect` failed: {}",

@@ -3,7 +3,7 @@
 use anyhow::{Error, anyhow};
 
 /// The prefix of each line of an error after the first.
-pub(crate) const INDENT: &str = "  ";
+const INDENT: &str = "  ";
 
 /// The context of an error that has an exit code other than 1.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +25,7 @@ pub(crate) fn if_any(problems: &[String]) -> Result<(), Error> {
 }
 
 /// Joins an error and its causes. The text is one line, unless a cause has several.
-fn describe(error: &Error) -> String {
+pub(crate) fn describe(error: &Error) -> String {
     let mut text = String::new();
     for cause in error.chain() {
         let cause = cause.to_string();

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
-use coracle_api::json::{items, push, set};
+use coracle_api::json::{push, set};
+use coracle_api::typed::{Container, PodSpec};
 use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
@@ -71,9 +72,10 @@ pub(crate) async fn find_directories(image: &str, paths: &[String]) -> Option<BT
 
 /// Adds an init container that fills an empty volume from a directory of `container`'s image.
 pub(crate) fn fill(pod: &mut Value, container: &Value, volume: &str, directory: &str) {
+    let container = Container(container);
     let mut filler = json!({
-        "name": format!("fill-volume-{}", items(pod, "initContainers").len()),
-        "image": container["image"],
+        "name": format!("fill-volume-{}", PodSpec(pod).init_containers().len()),
+        "image": container.image(),
         "command": ["/bin/sh", "-ec", escape_references(FILL), "sh", escape_references(directory), FILLED],
         // Only root can keep the owners of the files.
         "securityContext": {"runAsUser": 0},
@@ -82,7 +84,7 @@ pub(crate) fn fill(pod: &mut Value, container: &Value, volume: &str, directory: 
     set(
         &mut filler,
         "imagePullPolicy",
-        container["imagePullPolicy"].as_str(),
+        Some(container.image_pull_policy()).filter(|policy| !policy.is_empty()),
     );
     push(pod, "initContainers", filler);
 }

@@ -18,6 +18,7 @@ use coracle_api::codec::yaml;
 use coracle_base::OrderBy as _;
 use coracle_disk::NewFile;
 use coracle_os::process::is_running;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -216,6 +217,66 @@ pub(crate) struct Written {
     pub(crate) current: Option<String>,
 }
 
+/// The fields of a `cluster` section that Coracle reads. The file is edited as a whole, so it keeps
+/// all others.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct ClusterSection {
+    server: String,
+    certificate_authority_data: String,
+    extensions: Option<Vec<Extension>>,
+}
+
+impl ClusterSection {
+    fn extension<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        let found = self
+            .extensions
+            .iter()
+            .flatten()
+            .find(|it| it.name == name)?;
+        T::deserialize(&found.extension).ok()
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Extension {
+    name: String,
+    extension: Value,
+}
+
+#[derive(Deserialize)]
+struct ContextSection {
+    cluster: Option<String>,
+    namespace: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct UserSection {
+    token: String,
+}
+
+/// The extension [`REPLACED`].
+#[derive(Deserialize)]
+struct Replaced {
+    context: String,
+}
+
+/// An item of one of the kubeconfig's lists.
+#[derive(Deserialize)]
+struct Item<'a> {
+    name: &'a str,
+}
+
+fn name_of(item: &Value) -> Option<&str> {
+    Some(Item::deserialize(item).ok()?.name)
+}
+
+/// The extension that lists the servers, if there are several.
+fn servers_extension(entry: &Entry) -> Option<Value> {
+    (entry.servers.len() > 1).then(|| json!({"name": SERVERS, "extension": entry.servers}))
+}
+
 /// The `cluster` section for an entry.
 fn cluster_of(entry: &Entry) -> Value {
     let ca = base64(entry.ca_certificate.as_bytes());
@@ -224,8 +285,8 @@ fn cluster_of(entry: &Entry) -> Value {
         // Over loopback, compression costs more time than it saves.
         cluster["disable-compression"] = true.into();
     }
-    if entry.servers.len() > 1 {
-        cluster["extensions"] = json!([{"name": SERVERS, "extension": entry.servers}]);
+    if let Some(servers) = servers_extension(entry) {
+        cluster["extensions"] = json!([servers]);
     }
     cluster
 }
@@ -323,7 +384,7 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
     let context = name_for(&config, entry, owner)?;
-    let current = text(&config, "current-context").to_owned();
+    let current = current_context(&config).to_owned();
     // Another user's cluster cannot be inspected, but it cannot be running if this one has its
     // address.
     let is_displaced = |name: &str| {
@@ -365,8 +426,7 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
         replaced.as_deref(),
     )?;
     save(path, &config)?;
-    let current =
-        Some(text(&config, "current-context").to_owned()).filter(|current| *current != context);
+    let current = Some(current_context(&config).to_owned()).filter(|current| *current != context);
     Ok(Written { context, current })
 }
 
@@ -385,7 +445,7 @@ pub(crate) fn update(path: &Path, context: &str, entry: &Entry) -> Result<()> {
         process.as_ref(),
         replaced.as_deref(),
     )?;
-    if text(&config, "current-context").is_empty() {
+    if current_context(&config).is_empty() {
         config.insert("current-context".into(), context.into());
     }
     save(path, &config)
@@ -400,10 +460,7 @@ fn put_entry(
     replaced: Option<&str>,
 ) -> Result<()> {
     let mut cluster = cluster_of(entry);
-    let mut extensions = cluster["extensions"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
+    let mut extensions = Vec::from_iter(servers_extension(entry));
     let owner = owner
         .map(serde_json::to_value)
         .transpose()
@@ -459,27 +516,25 @@ fn name_for(config: &Map<String, Value>, entry: &Entry, owner: &Owner) -> Result
 
 /// Returns the owner recorded in a context's cluster.
 fn owner_of(config: &Map<String, Value>, context: &str) -> Option<Owner> {
-    serde_json::from_value(extension(config, context, OWNER)?.clone()).ok()
+    cluster_in(config, context)?.extension(OWNER)
 }
 
 fn process_of(config: &Map<String, Value>, context: &str) -> Option<Process> {
-    serde_json::from_value(extension(config, context, PROCESS)?.clone()).ok()
+    cluster_in(config, context)?.extension(PROCESS)
 }
 
 /// Returns the context that was current before this one.
 fn replaced_by(config: &Map<String, Value>, context: &str) -> Option<String> {
-    extension(config, context, REPLACED)?["context"]
-        .as_str()
-        .map(str::to_owned)
+    let replaced: Replaced = cluster_in(config, context)?.extension(REPLACED)?;
+    Some(replaced.context)
 }
 
-fn extension<'a>(config: &'a Map<String, Value>, context: &str, name: &str) -> Option<&'a Value> {
-    let cluster = named(config, "clusters", "cluster", context)?;
-    let found = cluster["extensions"]
-        .as_array()?
-        .iter()
-        .find(|extension| extension["name"] == name)?;
-    found.get("extension")
+fn cluster_in(config: &Map<String, Value>, name: &str) -> Option<ClusterSection> {
+    ClusterSection::deserialize(named(config, "clusters", "cluster", name)?).ok()
+}
+
+fn context_in(config: &Map<String, Value>, name: &str) -> Option<ContextSection> {
+    ContextSection::deserialize(named(config, "contexts", "context", name)?).ok()
 }
 
 fn names<'a>(config: &'a Map<String, Value>, list: &str) -> Vec<&'a str> {
@@ -488,7 +543,7 @@ fn names<'a>(config: &'a Map<String, Value>, list: &str) -> Vec<&'a str> {
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
-    items.filter_map(|item| item["name"].as_str()).collect()
+    items.filter_map(name_of).collect()
 }
 
 fn named<'a>(
@@ -501,13 +556,13 @@ fn named<'a>(
         .get(list)?
         .as_array()?
         .iter()
-        .find(|item| item["name"] == name)?
+        .find(|item| name_of(item) == Some(name))?
         .get(field)
 }
 
-fn text<'a>(config: &'a Map<String, Value>, field: &str) -> &'a str {
+fn current_context(config: &Map<String, Value>) -> &str {
     config
-        .get(field)
+        .get("current-context")
         .and_then(Value::as_str)
         .unwrap_or_default()
 }
@@ -557,7 +612,7 @@ pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
     ] {
         put(&mut config, context, list, field, None)?;
     }
-    if text(&config, "current-context") == context {
+    if current_context(&config) == context {
         let before =
             replaced.filter(|replaced| names(&config, "contexts").contains(&replaced.as_str()));
         config.insert("current-context".into(), before.unwrap_or_default().into());
@@ -569,7 +624,7 @@ pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
 /// the rest.
 pub(crate) fn contexts(path: &Path) -> Result<Vec<Context>> {
     let config = read(path)?;
-    let current = text(&config, "current-context");
+    let current = current_context(&config);
     let is_ours = |name: &&str| *name == CONTEXT || owner_of(&config, name).is_some();
     let mut ours: Vec<&str> = names(&config, "contexts")
         .into_iter()
@@ -618,12 +673,12 @@ pub(crate) fn namespace_for(file: Option<&Path>, owner: &Owner) -> Option<String
 }
 
 fn namespace_in_cluster(config: &Map<String, Value>, context: &str) -> Option<String> {
-    let current = text(config, "current-context");
-    let cluster = |name| named(config, "contexts", "context", name)?.get("cluster");
+    let current = current_context(config);
+    let cluster = |name| context_in(config, name)?.cluster;
     // People keep a context for each namespace of a cluster, and switch between them.
     let is_same_cluster = cluster(context).is_some() && cluster(context) == cluster(current);
     let context = if is_same_cluster { current } else { context };
-    namespace_of(config, context).map(str::to_owned)
+    namespace_of(config, context)
 }
 
 /// Returns whether the user has given a context a namespace.
@@ -631,11 +686,9 @@ pub(crate) fn has_namespace(path: &Path, context: &str) -> bool {
     read(path).is_ok_and(|config| namespace_of(&config, context).is_some())
 }
 
-fn namespace_of<'a>(config: &'a Map<String, Value>, context: &str) -> Option<&'a str> {
-    let settings = named(config, "contexts", "context", context)?;
-    settings["namespace"]
-        .as_str()
-        .filter(|name| !name.is_empty())
+fn namespace_of(config: &Map<String, Value>, context: &str) -> Option<String> {
+    let namespace = context_in(config, context)?.namespace;
+    namespace.filter(|name| !name.is_empty())
 }
 
 /// Returns the name of the context that leads to the entry's cluster through any member, or
@@ -658,26 +711,20 @@ pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {
 
 /// Returns the entry of a context as `coracle up` writes it, with a token and a user of its name.
 fn entry_in(config: &Map<String, Value>, context: &str) -> Option<Entry> {
-    let cluster = named(config, "clusters", "cluster", context)?;
-    let user = named(config, "users", "user", context)?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let ca = from_base64(&text(&cluster["certificate-authority-data"])).unwrap_or_default();
+    let cluster = cluster_in(config, context)?;
+    let user = UserSection::deserialize(named(config, "users", "user", context)?).ok()?;
     Some(Entry {
-        server: text(&cluster["server"]),
-        ca_certificate: ca,
-        token: user["token"].as_str()?.to_owned(),
-        servers: servers_of(cluster),
+        ca_certificate: from_base64(&cluster.certificate_authority_data).unwrap_or_default(),
+        token: user.token,
+        servers: cluster.extension(SERVERS).unwrap_or_default(),
+        server: cluster.server,
     })
 }
 
 /// Returns the servers that the extension of a `cluster` section lists.
 fn servers_of(cluster: &Value) -> Vec<String> {
-    let extensions = cluster["extensions"].as_array().into_iter().flatten();
-    extensions
-        .filter(|extension| extension["name"] == SERVERS)
-        .flat_map(|extension| extension["extension"].as_array().into_iter().flatten())
-        .filter_map(|server| server.as_str().map(str::to_owned))
-        .collect()
+    let cluster = ClusterSection::deserialize(cluster).unwrap_or_default();
+    cluster.extension(SERVERS).unwrap_or_default()
 }
 
 fn read(path: &Path) -> Result<Map<String, Value>> {
@@ -723,7 +770,7 @@ fn put(
     let Some(items) = entry.as_array_mut() else {
         bail!("the kubeconfig's {list} is not a list")
     };
-    items.retain(|item| item["name"] != name);
+    items.retain(|item| name_of(item) != Some(name));
     if let Some(value) = value {
         let mut item = Map::new();
         item.insert("name".into(), name.into());

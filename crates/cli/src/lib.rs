@@ -151,6 +151,8 @@ fn raise_open_file_limit() {}
 
 /// Prints the failure and its causes.
 fn fail(error: &anyhow::Error) -> ExitCode {
+    let message = failure::describe(error);
+    background::report::send(background::report::Outcome::Failed { message });
     terminal::error(&failure::indented(error));
     ExitCode::from(failure::exit_code(error))
 }

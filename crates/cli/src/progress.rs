@@ -203,9 +203,8 @@ async fn state(
         };
         return Ok(State { title, text, ready });
     }
-    let number = |value: &Value| value.as_i64().unwrap_or(0);
-    let desired = number(&now["spec"]["replicas"]);
-    let available = number(&now["status"]["availableReplicas"]);
+    let desired = Workload(now).spec().replicas().unwrap_or(0);
+    let available = Workload(now).status().available_replicas();
     let mut text = format!("{available}/{desired} ready");
     if !ready {
         let pods = pods_of(Workload(now), watches.pods.objects())?;
@@ -213,7 +212,7 @@ async fn state(
         if detail.is_empty()
             && pods
                 .iter()
-                .any(|pod| pod["metadata"]["deletionTimestamp"].is_string())
+                .any(|pod| Pod(pod).metadata().deletion_timestamp().is_some())
         {
             // No container is waiting, so the rollout may be blocked on an old pod.
             detail = connection
@@ -246,11 +245,9 @@ fn pods_of<'a>(owner: Workload<'_>, pods: &'a [Value]) -> Result<Vec<&'a Value>>
 fn waiting(pods: &[&Value]) -> String {
     let mut reasons: Vec<&str> = Vec::new();
     for pod in pods {
-        let statuses = ["initContainerStatuses", "containerStatuses"]
-            .into_iter()
-            .flat_map(|list| pod["status"][list].as_array().into_iter().flatten());
-        for reason in statuses.filter_map(|status| status["state"]["waiting"]["reason"].as_str()) {
-            if !reasons.contains(&reason) {
+        for status in Pod(pod).status().init_and_main_statuses() {
+            let reason = status.state().waiting().reason();
+            if !reason.is_empty() && !reasons.contains(&reason) {
                 reasons.push(reason);
             }
         }

@@ -10,7 +10,8 @@ use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Status, UserInfo};
 use coracle_node_driver::node::Nodes;
 use coracle_routes::types::{
-    AppliedMigrations, DatabaseParameters, MigrationRequest, SqlRequest, SqlResult, SqlResults,
+    AppliedMigrations, Blob, DatabaseParameters, MigrationRequest, SqlRequest, SqlResult,
+    SqlResults,
 };
 use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
@@ -226,7 +227,9 @@ fn to_json(result: SqlRows) -> SqlResult {
         SqlValue::Real(number) if number.is_finite() => number.into(),
         SqlValue::Real(number) => number.to_string().into(),
         SqlValue::Text(text) => text.into(),
-        SqlValue::Blob(bytes) => json!({"blob": hex::encode(bytes)}),
+        SqlValue::Blob(bytes) => json!(Blob {
+            blob: hex::encode(bytes)
+        }),
     };
     let row = |values: Vec<SqlValue>| -> Vec<Value> { values.into_iter().map(cell).collect() };
     SqlResult {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     Condition, Container, ContainerPort, ContainerStatus, Endpoint, FromJson, Job, List, Node,
-    ObjectMeta, Pod, PodSpec, PodStatus, Service, ServicePort,
+    ObjectMeta, PersistentVolumeClaim, Pod, PodSpec, PodStatus, Service, ServicePort,
 };
 use crate::LabelSelector;
 use crate::annotations::compose::ALL_PORTS;
@@ -280,6 +280,13 @@ impl<'a> Job<'a> {
         self.status()
             .conditions()
             .find(|one| one.is_true() && matches!(one.r#type(), "Complete" | "Failed"))
+    }
+}
+
+impl<'a> PersistentVolumeClaim<'a> {
+    /// The requested size as the claim spells it, such as `1Gi`.
+    pub fn requested_size(self) -> Option<&'a str> {
+        self.spec().resources().requests().json()["storage"].as_str()
     }
 }
 

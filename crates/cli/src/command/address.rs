@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, Result};
 use coracle::Applied;
+use coracle_api::typed::Service;
 use coracle_routes::table::{GetAddress, TrustNetwork};
 use coracle_routes::types::{ClusterAddress, Member};
 
-use super::list::outside_ports;
 use super::object::Object;
 use crate::args::ClusterSelector;
 use crate::connection::{self, Connection};
@@ -59,7 +59,7 @@ pub(super) async fn print_applied(connection: &Connection, applied: &[Applied]) 
             && let Ok(object) = Object::new("Service", namespace, name)
             && let Ok(Some(service)) = object.find(connection).await
         {
-            for port in outside_ports(&service) {
+            for port in Service(&service).outside_ports() {
                 print_line(&format!("Service {name}: {host}:{port}"));
             }
         }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use coracle_api::typed::PersistentVolume;
+use coracle_api::typed::{AnyObject, ObjectList, PersistentVolume};
 use serde_json::Value;
 
 use crate::connection::Connection;
@@ -40,7 +40,7 @@ pub(super) async fn or_note<T: Default>(what: &str, lookup: impl Future<Output =
 /// Fetches the items of a list that is only informational.
 pub(super) async fn items(connection: &Connection, path: &str, what: &str) -> Vec<Value> {
     let list: Value = or_note(what, connection.get(path)).await;
-    list["items"].as_array().cloned().unwrap_or_default()
+    ObjectList(&list).items().to_vec()
 }
 
 /// Returns `NAMESPACE/NAME` for each claim with a local volume on a node.
@@ -61,20 +61,24 @@ async fn of_volumes(
     is_wanted: impl Fn(PersistentVolume<'_>) -> bool,
 ) -> Result<Vec<String>> {
     let volumes = connection.get("/api/v1/persistentvolumes").await?;
-    let claims = coracle_api::json::items(&volumes, "items")
+    let claims = ObjectList(&volumes)
+        .items()
         .iter()
-        .filter(|volume| is_wanted(PersistentVolume(volume)))
-        .map(|volume| &volume["spec"]["claimRef"]);
-    let mut claims: Vec<String> = claims.filter_map(name).collect();
+        .map(PersistentVolume)
+        .filter(|volume| is_wanted(*volume));
+    let mut claims: Vec<String> = claims.filter_map(of_volume).collect();
     claims.sort();
     Ok(claims)
 }
 
-/// Returns `NAMESPACE/NAME` for an object reference or an object's metadata.
-pub(super) fn name(of: &Value) -> Option<String> {
-    Some(format!(
-        "{}/{}",
-        of["namespace"].as_str()?,
-        of["name"].as_str()?
-    ))
+/// Returns `NAMESPACE/NAME` for the claim of a volume.
+pub(super) fn of_volume(volume: PersistentVolume<'_>) -> Option<String> {
+    let claim = volume.spec().claim_ref().present()?;
+    Some(format!("{}/{}", claim.namespace(), claim.name()))
+}
+
+/// Returns `NAMESPACE/NAME` for an object.
+pub(super) fn title(object: AnyObject<'_>) -> String {
+    let metadata = object.metadata();
+    format!("{}/{}", metadata.namespace(), metadata.name())
 }

@@ -8,8 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Parser as _;
+use coracle_api::typed::{AnyObject, ObjectList};
 use coracle_routes::Operation as _;
 use coracle_routes::table::{ListImages, ListMembers, ListTokens};
+use coracle_routes::types::{ImageList, MemberList, TokenList};
+use serde_json::Value;
 
 use super::diagnostics::Profile;
 use crate::args::{
@@ -87,8 +90,8 @@ pub(crate) fn man(directory: &Path) -> Result<()> {
 struct Source {
     selector: ClusterSelector,
     path: String,
-    /// The JSON pointers to the list, and to the name in an item.
-    pointers: [&'static str; 2],
+    /// Reads the names from the response.
+    read: fn(Value) -> Result<Vec<String>>,
     /// The text in front of each name.
     prefix: String,
 }
@@ -104,7 +107,7 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
     let Some(Source {
         selector,
         path,
-        pointers: [list, name],
+        read,
         prefix,
     }) = source(before, typed)
     else {
@@ -114,12 +117,9 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
         connection::connect(&selector).await?.get(&path).await
     })
     .await??;
-    let items = response
-        .pointer(list)
-        .and_then(|list| list.as_array())
+    let names = read(response)?
         .into_iter()
-        .flatten();
-    let names = items.filter_map(|item| Some(format!("{prefix}{}", item.pointer(name)?.as_str()?)));
+        .map(|name| format!("{prefix}{name}"));
     // bash inserts completions unquoted, so skip names with special characters.
     let is_plain = |name: &str| {
         name.chars()
@@ -133,15 +133,15 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
 
 fn source(before: &[String], typed: &str) -> Option<Source> {
     use MembersCommand::{Promote, Remove, Start, Stop, TransferLeader};
-    let own = |selector, path, pointers| {
+    let own = |selector, path, read: fn(Value) -> Result<Vec<String>>| {
         Some(Source {
             selector,
             path,
-            pointers,
+            read,
             prefix: String::new(),
         })
     };
-    let members = |selector| own(selector, ListMembers.target(&()), ["/members", "/name"]);
+    let members = |selector| own(selector, ListMembers.target(&()), member_names);
     match Args::try_parse_from(before.iter().map(String::as_str).chain([CURSOR]))
         .ok()?
         .command
@@ -163,10 +163,10 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
         Command::Image(Image {
             command:
                 ImageCommand::Inspect { name, selector } | ImageCommand::Remove { name, selector },
-        }) if name == CURSOR => own(selector, ListImages.target(&()), ["/images", "/name"]),
+        }) if name == CURSOR => own(selector, ListImages.target(&()), image_names),
         Command::Token(Token {
             command: TokenCommand::Revoke { token, selector },
-        }) if token == CURSOR => own(selector, ListTokens.target(&()), ["/tokens", "/id"]),
+        }) if token == CURSOR => own(selector, ListTokens.target(&()), token_ids),
         Command::Profile(Profile { target, .. }) | Command::CoreDump(target)
             if target.object == CURSOR =>
         {
@@ -189,6 +189,21 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
     }
 }
 
+fn member_names(response: Value) -> Result<Vec<String>> {
+    let list: MemberList = serde_json::from_value(response)?;
+    Ok(list.members.into_iter().map(|it| it.name).collect())
+}
+
+fn image_names(response: Value) -> Result<Vec<String>> {
+    let list: ImageList = serde_json::from_value(response)?;
+    Ok(list.images.into_iter().map(|it| it.name).collect())
+}
+
+fn token_ids(response: Value) -> Result<Vec<String>> {
+    let list: TokenList = serde_json::from_value(response)?;
+    Ok(list.tokens.into_iter().map(|it| it.id).collect())
+}
+
 fn objects(selector: ClusterSelector, kind: &str, namespace: &NamespaceOption) -> Option<Source> {
     let namespace = namespace.resolve(&selector).ok()?;
     let path = coracle_api::Registry::builtin()
@@ -197,7 +212,10 @@ fn objects(selector: ClusterSelector, kind: &str, namespace: &NamespaceOption) -
     Some(Source {
         selector,
         path,
-        pointers: ["/items", "/metadata/name"],
+        read: |list| {
+            let objects = ObjectList(&list).items().iter().map(AnyObject);
+            Ok(objects.map(|it| it.metadata().name().to_owned()).collect())
+        },
         prefix: String::new(),
     })
 }

@@ -21,11 +21,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
 use coracle_api::annotations::compose::ServiceName;
-use coracle_api::json::{items, text};
-use coracle_api::typed::{self, ControllerRevision, Node, Pod, PodSpec, Workload};
+use coracle_api::typed::{
+    self, AnyObject, ControllerRevision, Node, ObjectList, Pod, PodSpec, Workload,
+};
 use serde_json::{Value, json};
 
-use self::existing::{CLAIM, Existing, is_workload, name_of, service_of};
+use self::existing::{CLAIM, Existing, is_workload, kind_of, name_of, service_of};
 use super::object::{collection, is_terminating};
 use super::run::images::{Program, remove_unused};
 use super::{image, unmounted, up};
@@ -238,7 +239,7 @@ impl<'a> Stack<'a> {
         let imports = import::find(self, plan, &existing).await?;
         writers::check(self, plan, &imports).await?;
         existing::check_ports_are_free(self, plan).await?;
-        let has_claims = plan.permanent.iter().any(|object| object["kind"] == CLAIM);
+        let has_claims = plan.permanent.iter().any(|object| kind_of(object) == CLAIM);
         super::machine_hints::warn_of_nodes(self.connection, has_claims).await;
         let missing = || plan.permanent.iter().filter(|object| !existing.has(object));
         let obsolete = existing.obsolete(plan);
@@ -331,7 +332,7 @@ impl<'a> Stack<'a> {
         let existing = Existing::read(self).await?;
         origin::check(self.project, &existing)?;
         let (claims, objects): (Vec<_>, Vec<_>) =
-            existing.own().partition(|object| object["kind"] == CLAIM);
+            existing.own().partition(|object| kind_of(object) == CLAIM);
         if objects.is_empty() {
             print_line(&format!(
                 "The project has no services in the namespace {}.",
@@ -400,7 +401,8 @@ impl<'a> Stack<'a> {
     async fn remove(&self, objects: &[&Value]) -> Result<()> {
         let reference = |object: &&Value| {
             let metadata = json!({"name": name_of(object), "namespace": self.namespace});
-            json!({"apiVersion": object["apiVersion"], "kind": object["kind"], "metadata": metadata})
+            let object = AnyObject(object);
+            json!({"apiVersion": object.api_version(), "kind": object.kind(), "metadata": metadata})
         };
         let references: Vec<Value> = objects.iter().map(reference).collect();
         self.send(Verb::Delete, &references).await
@@ -502,7 +504,7 @@ impl<'a> Stack<'a> {
         };
         let awaited = [Awaited {
             title: service.name.clone(),
-            kind: text(&service.workload, "kind"),
+            kind: kind_of(&service.workload),
             namespace: &self.namespace,
             name: name_of(&service.workload),
         }];
@@ -525,7 +527,7 @@ impl<'a> Stack<'a> {
             "Pod",
         ] {
             let list = self.connection.get(&self.list_of(kind)?).await?;
-            for object in items(&list, "items") {
+            for object in ObjectList(&list).items() {
                 let pod = match kind {
                     "Pod" => Pod(object),
                     "ControllerRevision" => Workload(ControllerRevision(object).data())
@@ -542,7 +544,7 @@ impl<'a> Stack<'a> {
         let unused = |kind: &str, used: &BTreeSet<String>| -> Vec<&Value> {
             existing
                 .own()
-                .filter(|object| object["kind"] == kind && !used.contains(name_of(object)))
+                .filter(|object| kind_of(object) == kind && !used.contains(name_of(object)))
                 .collect()
         };
         self.remove(&unused("Secret", &secrets)).await?;
@@ -633,7 +635,7 @@ impl<'a> Stack<'a> {
             }
         }
         let services = self.connection.get(&self.list_of("Service")?).await?;
-        for service in items(&services, "items") {
+        for service in ObjectList(&services).items() {
             up::print_addresses(self.connection, self.connection.host(), service).await?;
         }
         print_line(&format!("List the services with: coracle list{scope}"));

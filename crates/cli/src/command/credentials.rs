@@ -5,6 +5,7 @@ use anyhow::{Context as _, Result, bail};
 use coracle::{ApplyOptions, Manifest, cli};
 use coracle_routes::table::Apply;
 use http::Method;
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::args::Credentials;
@@ -26,6 +27,18 @@ metadata: {name: coracle-admin}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cluster-admin}
 subjects: [{kind: ServiceAccount, name: coracle-admin, namespace: kube-system}]
 ";
+
+#[derive(Deserialize)]
+struct TokenRequest {
+    status: TokenRequestStatus,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct TokenRequestStatus {
+    token: String,
+    expiration_timestamp: String,
+}
 
 pub(crate) async fn run(args: Credentials) -> Result<()> {
     if !SECONDS.contains(&args.ttl) {
@@ -52,9 +65,8 @@ pub(crate) async fn run(args: Credentials) -> Result<()> {
     let (_, response) = connection
         .json(Method::POST, &path, "application/json", &request)
         .await?;
-    let token = response["status"]["token"]
-        .as_str()
-        .context("the response has no token")?;
+    let TokenRequest { status } =
+        serde_json::from_value(response).context("the response has no token")?;
     // curl can only read a CA certificate from a file.
     let keys = connection::key_dir()
         .context("this user has no configuration directory to store the CA certificate in")?;
@@ -66,16 +78,14 @@ pub(crate) async fn run(args: Credentials) -> Result<()> {
     for (name, value) in [
         ("SERVER", connection.server()),
         ("CA", &file.to_string_lossy()),
-        ("TOKEN", token),
+        ("TOKEN", status.token.as_str()),
     ] {
         print_line(&format!(
             "export CORACLE_{name}={}",
             shlex::try_quote(value)?
         ));
     }
-    let until = response["status"]["expirationTimestamp"]
-        .as_str()
-        .unwrap_or_default();
+    let until = status.expiration_timestamp;
     // This goes to stderr, because the shell evaluates stdout.
     note(&format!(
         "The token acts as the ServiceAccount {account} until {until}."

@@ -1,7 +1,7 @@
 //! `coracle list`: prints one line per workload, healthy or not.
 
 use anyhow::Result;
-use coracle_api::json::items;
+use coracle_api::typed::{AnyObject, CronJob, Job, ObjectList, Pod, Service, Workload};
 use coracle_routes::table::ListVerdicts;
 use coracle_routes::types::StatusParameters;
 use coracle_why::{ObjectVerdict, Verdict};
@@ -12,16 +12,15 @@ use crate::args::List;
 use crate::connection::{self, Connection};
 use crate::terminal::{note, print_line, table};
 
-/// The kinds of workloads, each with the JSON pointer to its pod or pod template.
-const KINDS: [(&str, &str); 8] = [
-    ("Deployment", "/spec/template"),
-    ("StatefulSet", "/spec/template"),
-    ("DaemonSet", "/spec/template"),
-    ("ReplicaSet", "/spec/template"),
-    ("ReplicationController", "/spec/template"),
-    ("CronJob", "/spec/jobTemplate/spec/template"),
-    ("Job", "/spec/template"),
-    ("Pod", ""),
+const KINDS: [&str; 8] = [
+    "Deployment",
+    "StatefulSet",
+    "DaemonSet",
+    "ReplicaSet",
+    "ReplicationController",
+    "CronJob",
+    "Job",
+    "Pod",
 ];
 /// The widest cell. The longest name of an object, with its kind, still fits.
 const CELL_CHARACTERS_MAX: usize = 300;
@@ -40,51 +39,54 @@ pub(crate) async fn run(list: List) -> Result<()> {
     let host = host.map_or(connection.host(), String::as_str);
     let mut causes = Vec::new();
     let mut rows = vec![["NAMESPACE", "NAME", "STATUS", "ADDRESS", "IMAGE"].map(str::to_owned)];
-    for (kind, template) in KINDS {
+    let verdict_of = |object: &Value| {
+        let uid = AnyObject(object).metadata().uid();
+        verdicts.iter().find(|found| found.uid == uid)
+    };
+    for kind in KINDS {
         let objects = connection.get(&collection(kind, namespace)?).await?;
-        for object in items(&objects, "items") {
-            let metadata = &object["metadata"];
-            if is_part_of_workload(metadata) {
+        for object in ObjectList(&objects).items() {
+            let metadata = AnyObject(object).metadata();
+            // Such an object belongs to a workload that has a line of its own.
+            if metadata
+                .owner_references()
+                .any(|owner| KINDS.contains(&owner.kind()))
+            {
                 continue;
             }
-            let pod = object.pointer(template).unwrap_or(&Value::Null);
-            let mut selecting = items(&services, "items")
+            let pod = pod_of(kind, object);
+            let mut selecting = ObjectList(&services)
+                .items()
                 .iter()
-                .filter(|service| service["metadata"]["namespace"] == metadata["namespace"])
-                .filter(|service| selects(service, pod));
+                .map(Service)
+                .filter(|service| service.metadata().namespace() == metadata.namespace())
+                .filter(|service| service.selects(pod));
             let addresses: Vec<String> = selecting
                 .clone()
-                .flat_map(outside_ports)
+                .flat_map(Service::outside_ports)
                 .map(|port| format!("{host}:{port}"))
                 .collect();
-            let containers = items(&pod["spec"], "containers").iter();
-            let images: Vec<String> = containers.map(|one| text(&one["image"])).collect();
-            let name = format!("{}/{}", kind.to_lowercase(), text(&metadata["name"]));
-            let found = verdicts.iter().find(|found| metadata["uid"] == found.uid);
-            let has_failing_address = |service: &Value| {
-                let mut found = verdicts.iter().filter(|it| it.verdict == Verdict::Failing);
-                outside_ports(service).next().is_some()
-                    && found.any(|it| service["metadata"]["uid"] == it.uid)
+            let containers = pod.spec().containers();
+            let images: Vec<String> = containers.map(|one| printable(one.image())).collect();
+            let name = format!("{}/{}", kind.to_lowercase(), printable(metadata.name()));
+            let has_failing_address = |service: Service<'_>| {
+                !service.outside_ports().is_empty()
+                    && verdict_of(service.json()).is_some_and(|it| it.verdict == Verdict::Failing)
             };
-            let verdict = match found {
+            let verdict = match verdict_of(object) {
                 None if kind != "Job" && selecting.any(has_failing_address) => ", unreachable",
                 None => "",
                 Some(found) if found.verdict == Verdict::Waiting => ", waiting",
                 Some(found) => {
-                    let scope = connection.namespace_flag(&text(&metadata["namespace"]));
-                    causes.push(format!("{name}{scope}: {}", found.cause));
+                    let scope = connection.namespace_flag(metadata.namespace());
+                    causes.push((format!("{name}{scope}"), &found.cause));
                     ", failing"
                 }
             };
-            let status = match status(kind, object) {
-                // These words already give the verdict.
-                status if matches!(&*status, "failed" | "Failed" | "suspended") => status,
-                status => status + verdict,
-            };
             rows.push([
-                text(&metadata["namespace"]),
+                printable(metadata.namespace()),
                 name,
-                status,
+                status(kind, object, verdict),
                 cell(&addresses),
                 cell(&images),
             ]);
@@ -94,17 +96,23 @@ pub(crate) async fn run(list: List) -> Result<()> {
     // to somebody who may not read Ingresses.
     let ingresses = connection.get(&collection("Ingress", namespace)?).await;
     let ingresses = ingresses.unwrap_or_default();
-    let services = items(&services, "items").iter().map(|it| ("service", it));
-    let ingresses = items(&ingresses, "items").iter().map(|it| ("ingress", it));
+    let services = ObjectList(&services)
+        .items()
+        .iter()
+        .map(|it| ("service", it));
+    let ingresses = ObjectList(&ingresses)
+        .items()
+        .iter()
+        .map(|it| ("ingress", it));
     for (kind, object) in services.chain(ingresses) {
-        let metadata = &object["metadata"];
-        if let Some(found) = verdicts.iter().find(|found| metadata["uid"] == found.uid)
+        let metadata = AnyObject(object).metadata();
+        if let Some(found) = verdict_of(object)
             && found.verdict != Verdict::Waiting
-            && !causes.iter().any(|cause| cause.ends_with(&found.cause))
+            && causes.iter().all(|(_, cause)| **cause != found.cause)
         {
-            let name = text(&metadata["name"]);
-            let scope = connection.namespace_flag(&text(&metadata["namespace"]));
-            causes.push(format!("{kind}/{name}{scope}: {}", found.cause));
+            let name = printable(metadata.name());
+            let scope = connection.namespace_flag(metadata.namespace());
+            causes.push((format!("{kind}/{name}{scope}"), &found.cause));
         }
     }
     if rows.len() > 1 {
@@ -117,7 +125,10 @@ pub(crate) async fn run(list: List) -> Result<()> {
         ));
     }
     if !causes.is_empty() {
-        print_line(&format!("\n{}", causes.join("\n")));
+        print_line("");
+    }
+    for (object, cause) in causes {
+        print_line(&format!("{object}: {cause}"));
     }
     Ok(())
 }
@@ -142,59 +153,55 @@ async fn verdicts(connection: &Connection, namespace: &str) -> Vec<ObjectVerdict
     }
 }
 
-/// Whether an object belongs to a workload that has a line of its own.
-fn is_part_of_workload(metadata: &Value) -> bool {
-    let mut owners = items(metadata, "ownerReferences").iter();
-    owners.any(|owner| KINDS.iter().any(|(kind, _)| owner["kind"] == *kind))
-}
-
-/// Returns a Service's node ports, or its own ports for a load balancer without any.
-pub(super) fn outside_ports(service: &Value) -> impl Iterator<Item = u64> {
-    let is_load_balancer = service["spec"]["type"] == "LoadBalancer";
-    let ports = items(&service["spec"], "ports").iter();
-    ports.filter_map(move |port| {
-        let own = port["port"].as_u64().filter(|_| is_load_balancer);
-        port["nodePort"].as_u64().or(own)
-    })
-}
-
-pub(super) fn selects(service: &Value, pod: &Value) -> bool {
-    let labels = &pod["metadata"]["labels"];
-    let selector = service["spec"]["selector"].as_object();
-    selector.is_some_and(|selector| {
-        !selector.is_empty() && selector.iter().all(|(key, value)| labels[key] == *value)
-    })
-}
-
-fn status(kind: &str, object: &Value) -> String {
-    let spec = &object["spec"];
-    let status = &object["status"];
-    let ratio = |actual: &Value, desired: &Value, what: &str| {
-        let actual = actual.as_u64().unwrap_or(0);
-        format!("{actual}/{} {what}", desired.as_u64().unwrap_or(1))
-    };
-    let has_failed =
-        |condition: &Value| condition["type"] == "Failed" && condition["status"] == "True";
+/// Returns a pod, or the pod template of any other kind.
+fn pod_of<'a>(kind: &str, object: &'a Value) -> Pod<'a> {
     match kind {
-        "Pod" => text(&status["phase"]),
-        "CronJob" if spec["suspend"] == true => "suspended".to_owned(),
-        "CronJob" => text(&spec["schedule"]),
-        "Job" if items(status, "conditions").iter().any(has_failed) => "failed".to_owned(),
-        "Job" => ratio(&status["succeeded"], &spec["completions"], "complete"),
-        "DaemonSet" => ratio(
-            &status["numberReady"],
-            &status["desiredNumberScheduled"],
-            "ready",
-        ),
-        _ => ratio(&status["readyReplicas"], &spec["replicas"], "ready"),
+        "Pod" => Pod(object),
+        "CronJob" => CronJob(object).spec().job_template().spec().template(),
+        _ => Workload(object).spec().template(),
     }
 }
 
-/// Returns a string field for the terminal. An image's name may hold any character.
-fn text(value: &Value) -> String {
-    let text = value.as_str().unwrap_or_default();
-    let printable = text.chars().filter(|c| !c.is_control());
-    printable.take(CELL_CHARACTERS_MAX).collect()
+/// Describes a workload's state. `verdict` follows, unless the state already gives it.
+fn status(kind: &str, object: &Value, verdict: &str) -> String {
+    let ratio = |actual: i64, desired: Option<i64>, what: &str| {
+        format!("{actual}/{} {what}{verdict}", desired.unwrap_or(1))
+    };
+    let workload = Workload(object);
+    let job = Job(object);
+    match kind {
+        "Pod" => match Pod(object).status().phase() {
+            "Failed" => "Failed".to_owned(),
+            phase => printable(phase) + verdict,
+        },
+        "CronJob" if CronJob(object).spec().suspend() == Some(true) => "suspended".to_owned(),
+        "CronJob" => printable(CronJob(object).spec().schedule()) + verdict,
+        "Job" if job.status().conditions().of_type("Failed").is_true() => "failed".to_owned(),
+        "Job" => ratio(
+            job.status().succeeded(),
+            job.spec().completions(),
+            "complete",
+        ),
+        "DaemonSet" => {
+            let status = workload.status();
+            ratio(
+                status.number_ready(),
+                Some(status.desired_number_scheduled()),
+                "ready",
+            )
+        }
+        _ => ratio(
+            workload.status().ready_replicas(),
+            workload.spec().replicas(),
+            "ready",
+        ),
+    }
+}
+
+/// Returns a field for the terminal. An image's name may hold any character.
+fn printable(text: &str) -> String {
+    let characters = text.chars().filter(|c| !c.is_control());
+    characters.take(CELL_CHARACTERS_MAX).collect()
 }
 
 fn cell(parts: &[String]) -> String {

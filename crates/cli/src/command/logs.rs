@@ -5,8 +5,7 @@ pub(super) mod follow;
 pub(super) mod together;
 
 use anyhow::{Context as _, Result};
-use coracle_api::json::items;
-use coracle_api::typed::{ContainerStatus, Pod};
+use coracle_api::typed::{ContainerStatus, ObjectList, Pod, Workload};
 
 use self::follow::Prefixed;
 use self::together::Selection;
@@ -55,9 +54,9 @@ async fn print_all_pods(connection: Connection, logs: Logs) -> Result<()> {
 /// Returns the path that lists the pods of a workload or a Service.
 async fn pods_of(connection: &Connection, namespace: &str, object: &Object) -> Result<String> {
     let found = connection.get(object.path()).await?;
-    let selector = found["spec"]
-        .get("selector")
-        .with_context(|| format!("{object} selects no pods"))?;
+    // A Service has its selector in the same field.
+    let selector = Workload(&found).spec().selector();
+    anyhow::ensure!(!selector.is_null(), "{object} selects no pods");
     connection::selected_pods(namespace, selector)
 }
 
@@ -97,7 +96,7 @@ pub(super) async fn pod_of(
     }
     let path = pods_of(connection, namespace, &object).await?;
     let pods = connection.get(&path).await?;
-    let pods = items(&pods, "items").iter().map(Pod);
+    let pods = ObjectList(&pods).items().iter().map(Pod);
     let is_staying = |pod: &Pod<'_>| pod.metadata().deletion_timestamp().is_none();
     let count = pods.clone().filter(is_staying).count();
     let pod = pods.max_by_key(|pod| {

@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use coracle_api::json::items;
-use coracle_api::typed::Node;
+use coracle_api::typed::{Node, ObjectList};
 
 use crate::connection::Connection;
 use crate::terminal::{note, print_line};
@@ -16,7 +15,7 @@ const NODES: &str = "/api/v1/nodes?limit=20";
 /// nodes gets nothing.
 pub(super) async fn warn_of_nodes(connection: &Connection, needs_fuse: bool) {
     let nodes = connection.get(NODES).await.unwrap_or_default();
-    for node in items(&nodes, "items").iter().map(Node) {
+    for node in ObjectList(&nodes).items().iter().map(Node) {
         let fuse = coracle_why::fuse_failure(node).filter(|_| needs_fuse);
         if let Some(cause) = coracle_why::container_failure(node).or(fuse) {
             note(&cause);

@@ -411,7 +411,12 @@ async fn promote(id: u64, selector: &ClusterSelector) -> Result<()> {
         if groups.any(|group| group.voters.iter().any(|voter| voter.0 == id)) {
             print_line(&format!("Member {id} is now a voter."));
             // Another voter does not always make the cluster survive more.
-            if let Some(members) = status(&connection).await.ok().and_then(|it| it.members) {
+            if let Some(members) = status(&connection).await.ok().and_then(|it| it.members)
+                && members
+                    .items
+                    .iter()
+                    .any(|member| member.id == id && member.votes)
+            {
                 print_line(&members.summary);
             }
             return Ok(());

@@ -14,7 +14,6 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Result, bail};
-use coracle_api::json::text;
 use coracle_api::well_known::NAMESPACE_IMAGE_HOST;
 
 use self::images::Program;
@@ -23,7 +22,7 @@ use self::workload::{Existing, Manager, Workload};
 use super::image::source_code;
 use crate::args::{ClusterSelector, Run};
 use crate::background;
-use crate::compose::pod_of;
+use crate::compose::main_container;
 use crate::connection::{self, Connection, Selected};
 use crate::docker::{self, LocalImage, digest};
 use crate::terminal::{note, print_documents, print_line};
@@ -141,10 +140,7 @@ async fn look_up(
     if may_use_docker {
         // A Job mounts the claims of the Deployment with its name, so its version matters as much.
         let existing = workload.existing(connection).await?;
-        let deployed = text(
-            &pod_of(existing.get("Deployment"))["containers"][0],
-            "image",
-        );
+        let deployed = main_container(existing.get("Deployment")).image();
         digest::catch_up(name, deployed).await?;
         let mut local = LocalImage::find(name).await;
         if let Some(built) = &local

@@ -1,8 +1,8 @@
 //! `coracle service`: starts this machine's member automatically at boot or login.
 //!
 //! Each platform has a `Manager` with the same methods, which write and parse the unit and start
-//! and remove the service. `process` returns the member's PID, and `state` starts with "running"
-//! while the member is running.
+//! and remove the service. `process` returns the member's PID, and `state` describes the service in
+//! the words of the platform.
 
 #[cfg(target_os = "macos")]
 mod launchd;
@@ -113,7 +113,7 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
         if serving_pid(&unit.data_dir).await.is_some() {
             return Ok(());
         }
-        if !manager.state()?.starts_with("running") {
+        if !manager.is_running()? {
             break;
         }
         tokio::time::sleep(INTERVAL).await;
@@ -156,7 +156,7 @@ fn status(manager: Manager) -> Result<()> {
     print_line(&format!("Unit:     {}", path.display()));
     print_line(&format!("Command:  {}", launch.program_arguments.join(" ")));
     print_line(&format!("Log:      {}", manager.log(&launch.data_dir())));
-    if !state.starts_with("running") {
+    if !manager.is_running()? {
         bail!(
             "the service is not running; `coracle service install` starts it with the same options"
         );

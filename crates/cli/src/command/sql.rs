@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use coracle_routes::table::{ExportDatabase, ImportDatabase, MigrateDatabase, RunSql};
+use coracle_routes::types::Blob;
 use coracle_routes::types::{DatabaseParameters, MigrationRequest, SqlRequest, SqlResults};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::object::Object;
@@ -225,8 +227,10 @@ fn cell(value: &Value) -> String {
     match value {
         Value::Null => "NULL".to_owned(),
         Value::String(text) => escaped(text),
-        Value::Object(_) => format!("x'{}'", value["blob"].as_str().unwrap_or_default()),
-        number => number.to_string(),
+        other => match Blob::deserialize(other) {
+            Ok(Blob { blob }) => format!("x'{blob}'"),
+            Err(_) => other.to_string(),
+        },
     }
 }
 

@@ -438,9 +438,10 @@ pub(crate) async fn version(selector: &ClusterSelector) -> Result<()> {
     let query = async {
         let connection = connection::connect(selector).await.ok()?;
         let response = connection.get("/version").await.ok()?;
+        let version: ServerVersion = serde_json::from_value(response).ok()?;
         Some(format!(
             "Kubernetes {} at {}",
-            response["gitVersion"].as_str()?,
+            version.git_version,
             connection.server()
         ))
     };
@@ -453,4 +454,11 @@ pub(crate) async fn version(selector: &ClusterSelector) -> Result<()> {
         [cluster.unwrap_or_else(|| "not reachable".into())],
     );
     Ok(())
+}
+
+/// The response of `/version`.
+#[derive(serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ServerVersion {
+    git_version: String,
 }

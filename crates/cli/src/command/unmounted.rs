@@ -6,11 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, bail};
 use coracle::Applied;
 use coracle::cli::{PORTS_UNREACHABLE, UNMOUNTED_VOLUME};
-use coracle_api::json::{items, text};
-use coracle_api::typed::AnyObject;
+use coracle_api::typed::{AnyObject, Event, ObjectList, Pod, Service};
 use serde_json::Value;
 
-use super::list::{outside_ports, selects};
 use super::object::{Object, collection, is_terminating};
 use crate::connection::Connection;
 use crate::terminal::note;
@@ -86,16 +84,16 @@ pub(super) async fn warn(
     // The objects have been applied, even if this user may not read Events.
     let events = connection.get(&path).await.unwrap_or_default();
     let mut printed = BTreeSet::new();
-    for event in items(&events, "items") {
-        let subject = &event["involvedObject"];
-        let name = text(subject, "name");
-        let message = text(event, "message");
-        let reason = text(event, "reason");
+    for event in ObjectList(&events).items().iter().map(Event) {
+        let subject = event.involved_object();
+        let name = subject.name();
+        let message = event.message();
+        let reason = event.reason();
         let is_unreachable = reason == PORTS_UNREACHABLE;
         if (is_unreachable || reason == UNMOUNTED_VOLUME && !printed.contains(message))
             && let Ok(object) = Object::new("Pod", namespace, name)
             && let Ok(Some(pod)) = object.find(connection).await
-            && pod["metadata"]["uid"] == subject["uid"]
+            && Pod(&pod).metadata().uid() == subject.uid()
             && !is_terminating(&pod)
             && belongs_to(connection, &pod, workloads).await
         {
@@ -140,6 +138,6 @@ async fn belongs_to(connection: &Connection, pod: &Value, workloads: &[Workload<
 async fn is_published(connection: &Connection, namespace: &str, pod: &Value) -> Result<bool> {
     let path = collection("Service", namespace)?;
     let services = connection.get(&path).await.unwrap_or_default();
-    let mut services = items(&services, "items").iter();
-    Ok(services.any(|service| selects(service, pod) && outside_ports(service).next().is_some()))
+    let mut services = ObjectList(&services).items().iter().map(Service);
+    Ok(services.any(|service| service.selects(Pod(pod)) && !service.outside_ports().is_empty()))
 }

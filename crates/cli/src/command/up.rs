@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle::cli::{self, CliOptions as _, Verb};
 use coracle::{Applied, ApplyOptions, AuditOptions, Cluster, Manifest};
+use coracle_api::typed::{ObjectList, Service};
 use coracle_routes::table::{CreateToken, ListPorts};
 use coracle_routes::types::TokenRequest;
 use serde_json::Value;
@@ -907,21 +908,19 @@ pub(super) async fn print_addresses(
     host: &str,
     service: &Value,
 ) -> Result<()> {
-    for port in service["spec"]["ports"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|port| port["protocol"] == "TCP")
+    let service = Service(service);
+    let name = service.metadata().name();
+    for port in service
+        .spec()
+        .ports()
+        .filter(|port| port.protocol() == "TCP")
     {
-        if let Some(node_port) = port["nodePort"]
-            .as_u64()
-            .and_then(|port| u16::try_from(port).ok())
-        {
-            let name = service["metadata"]["name"].as_str().unwrap_or_default();
+        if let Ok(node_port @ 1..) = u16::try_from(port.node_port()) {
             let state = once_open(connection, node_port).await?;
             if matches!(state, PortState::Closed) {
+                let scope = connection.namespace_flag(service.metadata().namespace());
                 print_line(&format!(
-                    "Service {name}: node port {node_port} is not open here; `kubectl describe service {name}` says why."
+                    "Service {name}: node port {node_port} is not open here; `coracle why service/{name}{scope}` says why."
                 ));
                 continue;
             }
@@ -954,7 +953,7 @@ async fn print_access_hints(
     kubectl: Option<(&Up, &Path, &Written)>,
 ) -> Result<()> {
     let services = connection.get("/api/v1/services").await?;
-    for service in services["items"].as_array().into_iter().flatten() {
+    for service in ObjectList(&services).items() {
         print_addresses(connection, connection::host_of(server), service).await?;
     }
     let Some((up, path, Written { context, current })) = kubectl else {

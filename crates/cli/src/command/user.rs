@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 use coracle::PodSecurityLevel;
+use coracle_api::typed::Namespace;
 use coracle_routes::table::{GetSettings, RevokeUser, SignUser};
 use coracle_routes::types::{NameParameters, UserRequest};
 use http::Method;
@@ -127,7 +128,7 @@ async fn grant_namespace(
     } else {
         connection::parse_json(code, &body)?
     };
-    let before = match found["metadata"]["labels"][ENFORCE].as_str() {
+    let before = match Namespace(&found).metadata().labels().get(ENFORCE) {
         // The server enforces the strictest level for an invalid label.
         Some(label) => label.parse().unwrap_or(PodSecurityLevel::Restricted),
         None => connection.call(GetSettings, &(), &()).await?.pod_security,

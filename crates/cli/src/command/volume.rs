@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api::storage::{FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, Move};
-use coracle_api::typed::{Node, PersistentVolume};
+use coracle_api::typed::{Node, ObjectList, PersistentVolume, PersistentVolumeClaim};
 use coracle_routes::table::CancelClaimDeletion;
 use coracle_routes::types::ClaimParameters;
 use coracle_volume::ReplicatedVolume;
@@ -126,12 +126,12 @@ async fn find_claim(connection: &Connection, claim: &Claim) -> Result<Option<Val
 /// Returns the Nodes that can store files, which fake ones cannot.
 async fn real_nodes(connection: &Connection) -> Result<Vec<Value>> {
     let list = connection.get("/api/v1/nodes").await?;
-    let nodes = coracle_api::json::items(&list, "items").iter();
+    let nodes = ObjectList(&list).items().iter();
     Ok(nodes.filter(|node| is_real(node)).cloned().collect())
 }
 
 fn is_real(node: &Value) -> bool {
-    node["status"]["runtimeHandlers"].is_array()
+    Node(node).runtime_handlers().is_some()
 }
 
 async fn finish_move(connection: &Connection, claim: &Claim, transfer: &Move) -> Result<()> {
@@ -282,10 +282,12 @@ fn claim_path(connection: &Connection, claim: &Claim) -> String {
 /// The volume of a claim, whatever its driver.
 async fn bound_volume(connection: &Connection, claim: &Claim) -> Result<Value> {
     let found = connection.get(&claim_path(connection, claim)).await?;
-    let name = found["spec"]["volumeName"]
-        .as_str()
-        .filter(|name| !name.is_empty());
-    let name = name.with_context(|| format!("the claim {} has no volume yet", claim.name))?;
+    let name = PersistentVolumeClaim(&found).spec().volume_name();
+    ensure!(
+        !name.is_empty(),
+        "the claim {} has no volume yet",
+        claim.name
+    );
     connection
         .get(&format!("/api/v1/persistentvolumes/{}", encode(name)))
         .await
@@ -308,7 +310,8 @@ async fn annotate(connection: &Connection, volume: &Value, annotations: Value) -
         "/api/v1/persistentvolumes/{}",
         encode(PersistentVolume(volume).metadata().name())
     );
-    let patch = json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"], "annotations": annotations}});
+    let version = PersistentVolume(volume).metadata().resource_version();
+    let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
     connection
         .json(Method::PATCH, &path, MERGE, &patch)
         .await
@@ -316,7 +319,7 @@ async fn annotate(connection: &Connection, volume: &Value, annotations: Value) -
 }
 
 fn annotation<'a>(volume: &'a Value, key: &str) -> Option<&'a str> {
-    volume["metadata"]["annotations"][key].as_str()
+    PersistentVolume(volume).metadata().annotations().get(key)
 }
 
 /// Returns the node of a local volume, or a node with a copy of a replicated one.

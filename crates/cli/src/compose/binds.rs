@@ -5,7 +5,8 @@
 
 use std::path::{Path, PathBuf, absolute};
 
-use coracle_api::json::{entries, items, set, text};
+use coracle_api::json::set;
+use coracle_api::typed::{HostPathVolumeSource, PodSpec};
 use serde_json::json;
 
 use super::key::Key;
@@ -79,7 +80,7 @@ fn claim_name(project: &Path, directory: &Path) -> String {
 
 /// Mounts a claim if the source is in an imported directory. Returns whether it is.
 pub(super) fn mount_imported(draft: &mut Draft<'_>, mount: &Key<'_>) -> bool {
-    let path = Path::new(text(mount.raw, "source"));
+    let path = Path::new(mount.get("source").peek());
     let project = project_directory(draft);
     let target = draft.target;
     let has_claim = |directory: &Path| target.claims.contains(&claim_name(&project, directory));
@@ -170,10 +171,13 @@ fn may_hold_data(draft: &Draft<'_>, path: &Path) -> bool {
 /// Refuses an import that no service mounts or that a symbolic link bypasses, and notes the mounts
 /// that see an outdated original.
 pub(super) fn check_imports(root: &Key<'_>, target: &Target, drafts: &[Draft<'_>]) {
-    let mounts = entries(root.raw, "services").flat_map(|(_, service)| items(service, "volumes"));
-    let binds = mounts.filter(|mount| mount["type"] == "bind");
+    let services = root.get("services").children();
+    let mounts = services
+        .iter()
+        .flat_map(|service| service.get("volumes").children());
+    let binds = mounts.filter(|mount| mount.get("type").peek() == "bind");
     let sources: Vec<&Path> = binds
-        .map(|mount| Path::new(text(mount, "source")))
+        .map(|mount| Path::new(mount.get("source").peek()))
         .collect();
     let mounted: Vec<PathBuf> = sources.iter().copied().map(real).collect();
     for path in target.imports.iter().filter(|path| !mounted.contains(path)) {
@@ -197,8 +201,9 @@ pub(super) fn check_imports(root: &Key<'_>, target: &Target, drafts: &[Draft<'_>
             }
         }
         for draft in drafts {
-            let volumes = items(&draft.pod, "volumes").iter();
-            let mut paths = volumes.filter_map(|volume| volume["hostPath"]["path"].as_str());
+            let volumes = PodSpec(&draft.pod).volumes();
+            let on_host = volumes.filter_map(|volume| volume.host_path().present());
+            let mut paths = on_host.map(HostPathVolumeSource::path);
             if let Some(above) = paths.find(|path| imported.starts_with(path)) {
                 draft.key.get("volumes").note(format!("{above} has only the outdated original of {}; mount that directory itself to see its current files", imported.display()));
             }

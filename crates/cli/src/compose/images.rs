@@ -11,7 +11,8 @@ use coracle_api::well_known::BUILT_IMAGE_HOST;
 use serde_json::Value;
 
 use super::plan::{Plan, Target};
-use super::{mount_points, pod_of};
+use super::{main_container, mount_points};
+use crate::docker::inspect::HealthCheck;
 use crate::docker::{self, Build, LocalImage, digest};
 use crate::image_volumes::find_directories;
 use crate::terminal::note;
@@ -44,8 +45,7 @@ pub(crate) struct Image {
     /// For any other image, its name with the digest, if that is known.
     pub(super) recorded: Option<String>,
     pub(super) user: Option<User>,
-    /// The `HEALTHCHECK` in the format of Docker Engine, or null.
-    pub(super) health_check: Value,
+    pub(super) health_check: HealthCheck,
     /// The names with digests for [`Request::of_steps`].
     pub(super) of_steps: BTreeMap<String, String>,
     /// Its `CMD`.
@@ -224,7 +224,7 @@ pub(crate) async fn inspect(
         image.command = local.command();
         image.exposes_ports = !local.exposed_ports().is_empty();
         image.volumes = local.volumes();
-        let container = &pod_of(&service.workload)["containers"][0];
+        let container = main_container(&service.workload).json();
         let mut paths = unmounted_volumes(&image.volumes, mount_points(container));
         paths.extend_from_slice(&request.directories);
         image.directories = find_directories(&request.name, &paths).await;

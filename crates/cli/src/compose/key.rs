@@ -182,6 +182,11 @@ impl<'a> Key<'a> {
         self.raw.as_str().inspect(|_| self.accept())
     }
 
+    /// Returns the key's text, or an empty one. This does not count as reading the key.
+    pub(super) fn peek(&self) -> &'a str {
+        self.raw.as_str().unwrap_or_default()
+    }
+
     pub(super) fn texts(&self) -> Vec<&'a str> {
         self.children().iter().filter_map(Self::text).collect()
     }

@@ -12,7 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle::cli::unmounted_volumes;
 use coracle_api::annotations::compose::FileOwner;
-use coracle_api::json::{include, push, set, text};
+use coracle_api::json::{include, push, set};
+use coracle_api::typed::{Volume, VolumeMount};
 use serde_json::{Value, json};
 
 use super::key::Key;
@@ -73,7 +74,7 @@ pub(super) fn translate(draft: &mut Draft<'_>) {
             mount.note("the service gets a read-only copy; add `:ro` to confirm that, or mount the file's directory");
         }
         mount.accept();
-        draft.copied.push(text(mount.raw, "source").into());
+        draft.copied.push(mount.get("source").peek().into());
         files.push(file);
     }
     for (section, directory) in [("secrets", "/run/secrets"), ("configs", "")] {
@@ -94,9 +95,10 @@ pub(super) fn mount_point(mount: &Key<'_>) -> Value {
 
 /// Mounts a volume, and returns its name. Mounts of the same claim share one volume.
 pub(super) fn add(draft: &mut Draft<'_>, mut point: Value, mut volume: Value) -> String {
-    let identity = volume
-        .get("persistentVolumeClaim")
-        .unwrap_or(&point["mountPath"]);
+    let identity = match Volume(&volume).persistent_volume_claim().present() {
+        Some(claim) => claim.json().clone(),
+        None => VolumeMount(&point).mount_path().into(),
+    };
     let name = format!("volume-{}", fingerprint(identity.to_string().as_bytes()));
     point["name"] = json!(name);
     volume["name"] = json!(name);
@@ -122,7 +124,7 @@ fn volume<'a>(draft: &mut Draft<'a>, mount: &Key<'a>) {
         check_has_one_pod(draft, target);
     }
     // The namespace takes the place of Compose's prefix.
-    let prefix = format!("{}_", text(draft.root.raw, "name"));
+    let prefix = format!("{}_", draft.root.get("name").peek());
     let claim_name = object_name(volume.strip_prefix(&prefix).unwrap_or(&volume));
     let claim = draft.claims.entry(claim_name.clone()).or_default();
     let is_imported =
@@ -189,10 +191,10 @@ fn volumes_of_image(draft: &mut Draft<'_>) {
 
 /// Docker gives each container its own anonymous volumes, but the pods of a workload share claims.
 fn check_has_one_pod(draft: &Draft<'_>, target: &str) {
-    let deploy = &draft.key.raw["deploy"];
+    let deploy = draft.key.get("deploy");
     if workload::replicas(&draft.key) > Some(1)
-        || deploy["mode"] == "global"
-        || deploy["update_config"]["order"] == "start-first"
+        || deploy.raw["mode"] == "global"
+        || deploy.raw["update_config"]["order"] == "start-first"
     {
         draft.key.get("deploy").refuse(format!(
             "several pods would write to the same volume at {target}; mount a named volume there if they may share it, or a `tmpfs` if its files are temporary"
@@ -211,7 +213,7 @@ pub(super) fn claim_object(draft: &Draft<'_>, name: &str) -> Value {
     let definitions = draft.root.get("volumes").children();
     let mut named = definitions
         .iter()
-        .map(|definition| text(definition.raw, "name"));
+        .map(|definition| definition.get("name").peek());
     // The copy of `coracle dev` has volumes of its own.
     if !draft.project.is_renamed()
         && let Some(volume) = named.find(|volume| draft.claims[name].volumes.contains(*volume))

@@ -8,8 +8,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use coracle_api::annotations::compose::{ALL_PORTS, HOST_NAMES};
-use coracle_api::json::{entries, include, items, push, text};
+use coracle_api::json::{include, push};
 use coracle_api::name::{dns_label, dns_subdomain};
+use coracle_api::typed::{Container, ContainerPort, PodSpec};
 use serde_json::{Value, json};
 
 use super::key::Key;
@@ -106,7 +107,7 @@ fn resolver(draft: &mut Draft<'_>) {
     }
     let servers = draft.key.get("dns");
     if servers.is_set() {
-        if entries(draft.root.raw, "services").count() > 1 {
+        if draft.root.get("services").children().len() > 1 {
             servers.refuse("these servers do not know the other services; pass them to `coracle up --dns-upstream` instead");
         }
         draft.pod["dnsPolicy"] = "None".into();
@@ -140,9 +141,11 @@ fn declare<'d>(
     if !["TCP", "UDP"].contains(&protocol) {
         key.refuse("nodes forward only TCP and UDP");
     }
-    let ports = items(&draft.container, "ports");
-    let is_same = |port: &Value| port["containerPort"] == number && port["protocol"] == protocol;
-    let index = ports.iter().position(is_same).unwrap_or(ports.len());
+    let ports = Container(&draft.container).ports();
+    let is_same = |port: ContainerPort<'_>| {
+        port.container_port() == i64::from(number) && port.protocol() == protocol
+    };
+    let index = ports.clone().position(is_same).unwrap_or(ports.len());
     if index == ports.len() {
         push(
             &mut draft.container,
@@ -285,8 +288,8 @@ pub(super) fn connect(drafts: &mut [Draft<'_>]) {
 }
 
 pub(super) fn has_fixed_address(draft: &Draft<'_>) -> bool {
-    let own = draft.key.raw;
-    own["deploy"]["endpoint_mode"] != "dnsrr" && own["network_mode"] != "host"
+    let own = &draft.key;
+    own.raw["deploy"]["endpoint_mode"] != "dnsrr" && own.raw["network_mode"] != "host"
 }
 
 fn name_service(draft: &Draft<'_>) -> Value {
@@ -295,13 +298,13 @@ fn name_service(draft: &Draft<'_>) -> Value {
     let mut spec = json!({"type": "ClusterIP", "selector": draft.labels()});
     if has_fixed_address(draft) {
         // An Ingress and `kubectl port-forward` need listed ports.
-        for port in items(&draft.container, "ports") {
-            let number = port["containerPort"].as_u64().unwrap_or_default();
+        for port in Container(&draft.container).ports() {
+            let number = port.container_port().unsigned_abs();
             if number != PLACEHOLDER_PORT {
                 push(
                     &mut spec,
                     "ports",
-                    service_port(number, number, text(port, "protocol")),
+                    service_port(number, number, port.protocol()),
                 );
             }
         }
@@ -375,11 +378,12 @@ fn claim_names(draft: &Draft<'_>, owners: &mut BTreeMap<String, String>) -> BTre
 fn host_names(draft: &Draft<'_>, given: &BTreeSet<String>) -> String {
     let mut names: Vec<String> = given.iter().cloned().collect();
     if draft.key.raw["container_name"].is_null() {
-        let project = text(draft.root.raw, "name");
+        let project = draft.root.get("name").peek();
         names.push(format!("{project}-{}-1", draft.key.name).to_lowercase());
     }
     if draft.key.raw["hostname"].is_null() {
-        names.extend(draft.pod["hostname"].as_str().map(str::to_owned));
+        let hostname = PodSpec(&draft.pod).hostname();
+        names.extend((!hostname.is_empty()).then(|| hostname.to_owned()));
     }
     names.join(",")
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use coracle_api::json::text;
+use coracle_api::typed::AnyObject;
 use serde_json::{Value, json};
 
 use super::images::{Image, Request};
@@ -232,8 +232,8 @@ fn check_names_are_distinct(drafts: &[Draft<'_>]) {
         for object in &draft.supporting {
             let name = format!(
                 "{} {}",
-                text(object, "kind"),
-                text(&object["metadata"], "name")
+                AnyObject(object).kind(),
+                AnyObject(object).metadata().name()
             );
             if let Some(name) = objects.replace(name) {
                 draft.key.refuse(format!(

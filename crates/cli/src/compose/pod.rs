@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use coracle_api::annotations::compose::ContainerOptions;
-use coracle_api::json::{entries, push, set, texts};
+use coracle_api::json::{push, set};
 use coracle_api::name::qualified_name;
+use coracle_api::typed::PodSpec;
 use coracle_api::workload::pod::{SAFE_SYSCTLS, escape_references};
 use serde_json::{Value, json};
 
@@ -105,7 +106,7 @@ impl<'a> Draft<'a> {
     }
 
     pub(super) fn is_pinned(&self) -> bool {
-        self.pod["nodeSelector"][NODE_LABEL].is_string()
+        PodSpec(&self.pod).node_selector().get(NODE_LABEL).is_some()
     }
 
     /// Keeps the service on this machine, and tells the user that `cause` does so.
@@ -124,8 +125,10 @@ impl<'a> Draft<'a> {
 
     /// Whether another service depends on this one with the given condition.
     pub(super) fn is_awaited(&self, condition: &str) -> bool {
-        entries(self.root.raw, "services")
-            .any(|(_, other)| other["depends_on"][self.key.name]["condition"] == condition)
+        let services = self.root.get("services").children();
+        services
+            .iter()
+            .any(|other| other.raw["depends_on"][self.key.name]["condition"] == condition)
     }
 
     /// Whether an update stops the old pods before it starts new ones.
@@ -316,11 +319,10 @@ fn health_check(draft: &mut Draft<'_>) {
     let is_awaited = draft.is_awaited("service_healthy");
     draft.request.needs_health_check =
         test.is_empty() && (is_awaited || check.is_set() || draft.request.build.is_some());
-    let inherited = draft
-        .image
-        .map_or(&Value::Null, |image| &image.health_check);
+    let inherited = draft.image.map(|image| image.health_check.clone());
+    let inherited = inherited.unwrap_or_default();
     if test.is_empty() {
-        test = texts(inherited, "Test").collect();
+        test = inherited.test.iter().map(String::as_str).collect();
     }
     let command = match test.as_slice() {
         ["CMD", words @ ..] => words.to_vec(),
@@ -333,8 +335,7 @@ fn health_check(draft: &mut Draft<'_>) {
         }
     };
     let command: Vec<String> = command.into_iter().map(escape_references).collect();
-    let seconds = |own, of_image: &str| {
-        let nanoseconds = inherited[of_image].as_u64();
+    let seconds = |own, nanoseconds: Option<u64>| {
         let inherited = nanoseconds.map(|count| count.div_ceil(1_000_000_000));
         check
             .get(own)
@@ -342,20 +343,17 @@ fn health_check(draft: &mut Draft<'_>) {
             .or(inherited)
             .filter(|seconds| *seconds > 0)
     };
-    let interval = seconds("interval", "Interval").unwrap_or(HEALTH_SECONDS);
-    let retries = check
-        .get("retries")
-        .number()
-        .or(inherited["Retries"].as_u64());
+    let interval = seconds("interval", inherited.interval).unwrap_or(HEALTH_SECONDS);
+    let retries = check.get("retries").number().or(inherited.retries);
     let mut probe = json!({
         "exec": {"command": command},
         "periodSeconds": interval,
-        "timeoutSeconds": seconds("timeout", "Timeout").unwrap_or(HEALTH_SECONDS),
+        "timeoutSeconds": seconds("timeout", inherited.timeout).unwrap_or(HEALTH_SECONDS),
         "failureThreshold": retries.unwrap_or(HEALTH_RETRIES),
     });
     draft.container["readinessProbe"] = probe.clone();
     let start_interval =
-        seconds("start_interval", "StartInterval").unwrap_or(START_INTERVAL_SECONDS);
+        seconds("start_interval", inherited.start_interval).unwrap_or(START_INTERVAL_SECONDS);
     if start_interval < interval {
         probe["periodSeconds"] = start_interval.into();
         probe["failureThreshold"] = i32::MAX.into();

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use coracle_api::json::{include, push, text};
+use coracle_api::json::{include, push};
 use coracle_api::name::qualified_name;
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ pub(super) fn network_labels(draft: &Draft<'_>) -> Vec<String> {
     if is_on_default_bridge(draft) {
         return vec![format!("{NETWORK_LABEL_PREFIX}bridge")];
     }
-    let project = text(draft.root.raw, "name");
+    let project = draft.root.get("name").peek();
     let namespace = &draft.target.namespace;
     let label = |network: &Key<'_>| {
         let default_name = format!("{project}_{}", network.name);

@@ -319,7 +319,10 @@ fn the_image_supplies_the_user_the_health_check_and_the_files_of_a_volume() {
         of_steps: [].into(),
         volumes: Vec::new(),
         user: User::resolve("www:staff", "www:x:33:33::/:", "staff:x:50:"),
-        health_check: json!({"Test": ["CMD-SHELL", "check"], "Interval": 7_000_000_000_u64}),
+        health_check: serde_json::from_value(
+            json!({"Test": ["CMD-SHELL", "check"], "Interval": 7_000_000_000_u64}),
+        )
+        .unwrap(),
         directories: Some(BTreeSet::from(["/data".into()])),
     };
     home.target.images.insert("web".into(), image);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use coracle_api::annotations::compose::{CONTAINER_OPTIONS, ContainerOptions, DEPENDS_ON};
 use coracle_api::json::set;
+use coracle_api::typed::Container;
 use serde_json::{Value, json};
 
 use super::key::Key;
@@ -252,7 +253,7 @@ fn server(draft: &Draft<'_>, template: Value) -> Value {
     }
     spec["strategy"] = strategy;
     // One is the default. Applying it would start a service again that has finished meanwhile.
-    let may_finish = draft.container["restartPolicy"] == "OnFailure";
+    let may_finish = Container(&draft.container).restart_policy() == Some("OnFailure");
     let replicas = replicas.filter(|count| !may_finish || *count != 1);
     set(&mut spec, "replicas", replicas);
     draft.object("apps/v1", "Deployment", &draft.name, spec)

@@ -5,10 +5,9 @@
 
 use anyhow::{Result, ensure};
 use coracle::cli::{canonical_image_name, repository_of};
-use coracle_api::json::{text, texts};
 use coracle_base::Timestamp;
-use serde_json::Value;
 
+use super::inspect::Manifest;
 use super::{LocalImage, is_in_no_registry, output};
 use crate::terminal::note;
 
@@ -83,15 +82,17 @@ async fn is_podman() -> bool {
 
 async fn is_index(reference: &str) -> bool {
     let manifest = output(&["manifest", "inspect", "--", reference]).await;
-    let manifest = serde_json::from_slice::<Value>(&manifest.unwrap_or_default());
-    manifest.is_ok_and(|manifest| manifest["manifests"].is_array())
+    let manifest = serde_json::from_slice::<Manifest>(&manifest.unwrap_or_default());
+    manifest.is_ok_and(|manifest| manifest.manifests.is_some())
 }
 
 impl LocalImage {
     /// Returns the digests under which the repository of `name` has this image.
     fn digests(&self, name: &str) -> Vec<&str> {
         let wanted = canonical_image_name(repository_of(name)).ok();
-        texts(&self.0, "RepoDigests")
+        self.image
+            .repo_digests
+            .iter()
             .filter_map(|reference| reference.split_once('@'))
             .filter(|(repository, _)| canonical_image_name(repository).ok() == wanted)
             .map(|(_, digest)| digest)
@@ -99,6 +100,6 @@ impl LocalImage {
     }
 
     fn created(&self) -> Option<Timestamp> {
-        Timestamp::parse(text(&self.0, "Created")).ok()
+        Timestamp::parse(self.image.created.as_deref()?).ok()
     }
 }

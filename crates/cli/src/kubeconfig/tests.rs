@@ -17,7 +17,7 @@ fn entry() -> Entry {
 }
 
 fn current(path: &Path) -> String {
-    text(&read(path).unwrap(), "current-context").to_owned()
+    current_context(&read(path).unwrap()).to_owned()
 }
 
 /// Creates a cluster with a data directory, either running or stopped.

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::{CONTEXT, Entry, entry_in, named, owner_of, read, servers_of, text};
+use super::{CONTEXT, Entry, current_context, entry_in, named, owner_of, read, servers_of};
 use crate::connection::{Endpoint, bearer};
 
 #[derive(Default, Deserialize)]
@@ -113,7 +113,7 @@ pub(crate) fn user_context(path: &Path) -> Result<Option<UserContext>> {
 
 /// Returns whether commands use the context of [`user_context`].
 pub(super) fn is_selected(config: &Map<String, Value>) -> bool {
-    let current = text(config, "current-context");
+    let current = current_context(config);
     let is_missing = named(config, "contexts", "context", CONTEXT).is_none();
     let is_administrator = entry_in(config, CONTEXT).is_some();
     let is_other_current = current != CONTEXT && owner_of(config, current).is_some();

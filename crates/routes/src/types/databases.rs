@@ -43,6 +43,13 @@ pub struct SqlResult {
     pub rows: Vec<Vec<Value>>,
 }
 
+/// A value of a row that is a BLOB.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Blob {
+    /// The bytes, as hexadecimal digits.
+    pub blob: String,
+}
+
 /// All migrations of a database.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MigrationRequest {

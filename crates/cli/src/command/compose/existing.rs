@@ -5,8 +5,10 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Result, bail, ensure};
 use coracle_api::annotations::scale_to_zero::STOPPED_REPLICAS;
-use coracle_api::json::{items, items_mut, text};
-use coracle_api::typed::{AnyObject, Job, Node, PodSpec, Service, ServicePort};
+use coracle_api::json::items_mut;
+use coracle_api::typed::{
+    AnyObject, Job, Node, ObjectList, PodSpec, Service, ServicePort, Volume, Workload,
+};
 use serde_json::Value;
 
 use super::Stack;
@@ -37,9 +39,9 @@ impl<'a> Existing<'a> {
                 .connection
                 .get(&collection(kind, &stack.namespace)?)
                 .await?;
-            let version = list["apiVersion"].take();
+            let version = AnyObject(&list).api_version().to_owned();
             for item in items_mut(&mut list, "items") {
-                item["apiVersion"] = version.clone();
+                item["apiVersion"] = version.as_str().into();
                 item["kind"] = kind.into();
                 objects.push(item.take());
             }
@@ -84,17 +86,22 @@ impl<'a> Existing<'a> {
     }
 
     pub(super) fn claims(&self) -> BTreeSet<String> {
-        let claims = self.objects.iter().filter(|object| object["kind"] == CLAIM);
+        let claims = self
+            .objects
+            .iter()
+            .filter(|object| kind_of(object) == CLAIM);
         claims.map(|claim| name_of(claim).to_owned()).collect()
     }
 
     /// Returns the services that may have stored data under a host name that equals their own name.
     pub(super) fn plain_host_names(&self) -> BTreeSet<String> {
         let is_plain = |workload: &&Value| {
-            let pod = pod_of(workload);
+            let pod = PodSpec(pod_of(workload));
             let keeps_files =
-                |volume: &Value| volume["secret"].is_null() && volume["emptyDir"].is_null();
-            pod["hostname"] == service_of(workload) && items(pod, "volumes").iter().any(keeps_files)
+                |volume: Volume<'_>| !volume.secret().exists() && !volume.empty_dir().exists();
+            !pod.hostname().is_empty()
+                && pod.hostname() == service_of(workload)
+                && pod.volumes().any(keeps_files)
         };
         self.own()
             .filter(is_plain)
@@ -112,7 +119,8 @@ impl<'a> Existing<'a> {
                 .annotations()
                 .get(STOPPED_REPLICAS)
                 .is_some();
-            found["spec"]["replicas"] == 0 && planned["spec"]["replicas"] != 0 && !is_idle
+            let has_no_pods = |workload| Workload(workload).spec().replicas() == Some(0);
+            has_no_pods(found) && !has_no_pods(planned) && !is_idle
         })
     }
 
@@ -128,7 +136,10 @@ impl<'a> Existing<'a> {
 
     /// Returns the names of the claims that a plan does not mount.
     pub(super) fn claims_outside(&self, plan: &Plan) -> impl Iterator<Item = &str> {
-        let claims = self.objects.iter().filter(|object| object["kind"] == CLAIM);
+        let claims = self
+            .objects
+            .iter()
+            .filter(|object| kind_of(object) == CLAIM);
         claims
             .filter(|claim| !plan.permanent.iter().any(|planned| is_same(claim, planned)))
             .map(name_of)
@@ -156,7 +167,7 @@ impl<'a> Existing<'a> {
             );
         }
         for name in &plan.external_claims {
-            let is_it = |object: &Value| object["kind"] == CLAIM && name_of(object) == name;
+            let is_it = |object: &Value| kind_of(object) == CLAIM && name_of(object) == name;
             ensure!(
                 self.objects.iter().any(is_it),
                 "an external volume needs the claim {name} in the project's namespace; create it, or remove `external`"
@@ -180,7 +191,7 @@ impl<'a> Existing<'a> {
     /// Whether an object has to be deleted before it is applied.
     pub(super) fn must_replace(&self, planned: &Value) -> bool {
         self.find(planned)
-            .is_some_and(|found| match text(found, "kind") {
+            .is_some_and(|found| match kind_of(found) {
                 "Job" => Job(found).status().conditions().of_type("Failed").is_true(),
                 "Service" => Service(found).is_headless() != Service(planned).is_headless(),
                 _ => false,
@@ -197,7 +208,7 @@ impl<'a> Existing<'a> {
             let is_active = plan.services.iter().any(|service| service.name == name);
             is_active || !self.project.may_define(owning_service(name))
         };
-        let may_go = |object: &&Value| !matches!(text(object, "kind"), CLAIM | "Secret");
+        let may_go = |object: &&Value| !matches!(kind_of(object), CLAIM | "Secret");
         self.own().filter(may_go).filter(is_obsolete).collect()
     }
 }
@@ -214,7 +225,7 @@ pub(super) async fn check_ports_are_free(stack: &Stack<'_>, plan: &Plan) -> Resu
         Service(service).metadata().namespace() != stack.namespace
             || !belongs_to(service, stack.project)
     };
-    let mut others: Vec<&Value> = items(&all, "items").iter().filter(is_foreign).collect();
+    let mut others: Vec<&Value> = ObjectList(&all).items().iter().filter(is_foreign).collect();
     for planned in plan.objects() {
         let ports = published_ports(planned);
         for other in &others {
@@ -247,10 +258,9 @@ pub(super) async fn node_on_this_machine(connection: &Connection) -> Option<Valu
     let nodes = connection.get("/api/v1/nodes").await.ok()?;
     // Cloned disks share a machine ID, and only Linux has a boot ID.
     let is_here = |node: &&Value| {
-        let info = &node["status"]["nodeInfo"];
-        text(info, "machineID") == names.machine_id && text(info, "bootID") == names.boot_id
+        Node(node).machine_id() == names.machine_id && Node(node).boot_id() == names.boot_id
     };
-    let here = items(&nodes, "items").iter().filter(is_here);
+    let here = ObjectList(&nodes).items().iter().filter(is_here);
     let node = here.min_by_key(|node| !name_of(node).eq_ignore_ascii_case(&names.host))?;
     Some(node.clone())
 }
@@ -263,7 +273,8 @@ pub(super) fn pod_network(node: &Value) -> Option<Ipv4Addr> {
 /// Returns the [`pod_network`] of every node, or none to a user who may not list nodes.
 pub(super) async fn pod_networks(connection: &Connection) -> Vec<Ipv4Addr> {
     let nodes = connection.get("/api/v1/nodes").await.unwrap_or_default();
-    items(&nodes, "items")
+    ObjectList(&nodes)
+        .items()
         .iter()
         .filter_map(pod_network)
         .collect()
@@ -279,11 +290,15 @@ fn label<'a>(object: &'a Value, key: &str) -> &'a str {
 }
 
 fn is_same(one: &Value, other: &Value) -> bool {
-    one["kind"] == other["kind"] && name_of(one) == name_of(other)
+    kind_of(one) == kind_of(other) && name_of(one) == name_of(other)
 }
 
 pub(super) fn is_workload(object: &Value) -> bool {
-    WORKLOADS.contains(&text(object, "kind"))
+    WORKLOADS.contains(&kind_of(object))
+}
+
+pub(super) fn kind_of(object: &Value) -> &str {
+    AnyObject(object).kind()
 }
 
 pub(super) fn name_of(object: &Value) -> &str {
@@ -295,9 +310,5 @@ pub(super) fn service_of(object: &Value) -> &str {
 }
 
 fn title(object: &Value) -> String {
-    format!(
-        "{}/{}",
-        text(object, "kind").to_lowercase(),
-        name_of(object)
-    )
+    format!("{}/{}", kind_of(object).to_lowercase(), name_of(object))
 }

@@ -8,17 +8,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::cli::shell_word;
-use coracle_api::json::{items, text};
 use coracle_api::storage::FEATURE_REPLICATED_VOLUMES;
 use coracle_api::typed::{
-    Container, Node, PersistentVolume, PersistentVolumeClaim, PodSpec, Volume,
+    Container, Node, ObjectList, PersistentVolume, PersistentVolumeClaim, PodSpec, Volume,
 };
 use ignore::WalkBuilder;
 use indicatif::HumanBytes;
 use serde_json::Value;
 
 use super::Stack;
-use super::existing::{CLAIM, Existing, name_of, node_on_this_machine, service_of};
+use super::existing::{CLAIM, Existing, kind_of, name_of, node_on_this_machine, service_of};
 use super::writers;
 use crate::args::{Claim, ClusterSelector, NamespaceOption};
 use crate::command::object::Object;
@@ -75,7 +74,7 @@ pub(super) async fn find<'a>(
     let claims = plan
         .permanent
         .iter()
-        .filter(|object| object["kind"] == CLAIM);
+        .filter(|object| kind_of(object) == CLAIM);
     let unused: Vec<&Value> = claims.filter(|claim| !is_in_use(claim)).collect();
     if unused.is_empty() || stack.project.is_renamed() {
         return Ok(Vec::new());
@@ -126,14 +125,16 @@ pub(super) async fn find<'a>(
 }
 
 /// Compose finds an anonymous volume only through the service's stopped container.
-fn anonymous_volume(project: &Project, containers: &[Value], claim: &str) -> Option<Source> {
+fn anonymous_volume(
+    project: &Project,
+    containers: &[docker::inspect::Container],
+    claim: &str,
+) -> Option<Source> {
     containers.iter().find_map(|container| {
         let service = writers::service_in(project, container)?;
-        let is_it = |mount: &&Value| {
-            mount["Type"] == "volume" && claim_name(&service, text(mount, "Destination")) == claim
-        };
-        let mount = items(container, "Mounts").iter().find(is_it)?;
-        Some(Source::Volume(text(mount, "Name").to_owned()))
+        let mut volumes = container.mounts.iter().filter(|mount| mount.is_volume());
+        let mount = volumes.find(|mount| claim_name(&service, &mount.destination) == claim)?;
+        Some(Source::Volume(mount.name.clone()))
     })
 }
 
@@ -262,7 +263,10 @@ async fn receiving_node(stack: &Stack<'_>) -> Result<String> {
             && !node.spec().unschedulable()
             && features.any(|feature| feature == FEATURE_REPLICATED_VOLUMES)
     };
-    let node = here.iter().chain(items(&nodes, "items")).find(is_suitable);
+    let node = here
+        .iter()
+        .chain(ObjectList(&nodes).items())
+        .find(is_suitable);
     let node = node.context("no ready node can hold a replicated claim with the project's data")?;
     Ok(name_of(node).to_owned())
 }

@@ -4,13 +4,13 @@
 use std::convert::Infallible;
 
 use anyhow::{Result, ensure};
-use coracle_api::json::{condition, items, text};
+use coracle_api::typed::{Node, ObjectList, Pod};
 use http::Method;
 use serde_json::Value;
 
 use super::Stack;
 use super::existing::{is_workload, name_of, service_of};
-use crate::command::object::collection;
+use crate::command::object::{collection, is_terminating};
 use crate::connection;
 use crate::terminal::note;
 
@@ -36,7 +36,7 @@ pub(super) async fn check_can_stop(stack: &Stack<'_>, obsolete: &[&Value]) -> Re
 pub(super) async fn release(stack: &Stack<'_>) -> Result<()> {
     let path = collection("Pod", &stack.namespace)?;
     for pod in pods(stack).await? {
-        if pod["metadata"]["deletionTimestamp"].is_null() || has_files(&pod) {
+        if !is_terminating(&pod) || has_files(&pod) {
             continue;
         }
         let path = format!("{path}/{}?gracePeriodSeconds=0", name_of(&pod));
@@ -73,27 +73,27 @@ pub(super) async fn keep_releasing(stack: &Stack<'_>) -> Result<Infallible> {
 /// Returns the project's unfinished pods on lost nodes, or none if the user may not list nodes.
 async fn pods(stack: &Stack<'_>) -> Result<Vec<Value>> {
     let nodes = stack.connection.get(NODES).await.unwrap_or_default();
-    let lost: Vec<&str> = items(&nodes, "items")
+    let lost: Vec<&str> = ObjectList(&nodes)
+        .items()
         .iter()
-        .filter(|node| condition(node, "Ready")["status"] == "Unknown")
+        .filter(|node| Node(node).ready().status() == "Unknown")
         .map(name_of)
         .collect();
     if lost.is_empty() {
         return Ok(Vec::new());
     }
     let list = stack.connection.get(&stack.list_of("Pod")?).await?;
-    let mut pods = items(&list, "items").to_vec();
+    let mut pods = ObjectList(&list).items().to_vec();
     pods.retain(|pod| lost.contains(&node_of(pod)));
-    pods.retain(|pod| !matches!(text(&pod["status"], "phase"), "Succeeded" | "Failed"));
+    pods.retain(|pod| !Pod(pod).is_terminal());
     Ok(pods)
 }
 
 fn node_of(pod: &Value) -> &str {
-    text(&pod["spec"], "nodeName")
+    Pod(pod).spec().node_name()
 }
 
 fn has_files(pod: &Value) -> bool {
-    let mut volumes = items(&pod["spec"], "volumes").iter();
-    volumes
-        .any(|volume| volume["hostPath"].is_object() || volume["persistentVolumeClaim"].is_object())
+    let mut volumes = Pod(pod).spec().volumes();
+    volumes.any(|volume| volume.host_path().exists() || volume.persistent_volume_claim().exists())
 }

@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use coracle_api::json::items;
-use coracle_api::typed::AnyObject;
+use coracle_api::typed::{AnyObject, ObjectList};
 use serde_json::Value;
 
 use super::Stack;
@@ -86,7 +85,7 @@ async fn check_none_is_outdated(
         note(&format!("warning: cannot check whether another project has imported the mounted directories: {error:#}"));
         Value::Null
     });
-    let claims = items(&all, "items").iter();
+    let claims = ObjectList(&all).items().iter();
     for claim in claims.filter(|claim| !belongs_to(claim, stack.project)) {
         let Some(original) = original_on_this_machine(claim) else {
             continue;

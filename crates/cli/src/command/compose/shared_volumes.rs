@@ -2,8 +2,7 @@
 //! claim. A pod can mount only the claims of its own namespace.
 
 use anyhow::{Result, bail};
-use coracle_api::json::items;
-use coracle_api::typed::AnyObject;
+use coracle_api::typed::{AnyObject, ObjectList};
 use serde_json::Value;
 
 use super::Stack;
@@ -28,7 +27,7 @@ pub(super) async fn check(stack: &Stack<'_>, existing: &Existing<'_>, plan: &Pla
             return Ok(());
         }
     };
-    for other in items(&all, "items") {
+    for other in ObjectList(&all).items() {
         if let Some(volume) = volume_name(other)
             && !belongs_to(other, stack.project)
             && new.iter().any(|claim| volume_name(claim) == Some(volume))

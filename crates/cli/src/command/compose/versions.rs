@@ -3,8 +3,7 @@
 
 use anyhow::{Result, ensure};
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
-use coracle_api::json::items;
-use coracle_api::typed::Node;
+use coracle_api::typed::{Node, ObjectList};
 use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use coracle_api::workload::pod::is_declared;
 use serde_json::Value;
@@ -36,7 +35,7 @@ fn older_nodes(nodes: &Value) -> Vec<&str> {
         (has_role(CONTROL_PLANE_ROLE) || has_role(WORKER_ROLE))
             && !is_declared(node, FEATURE_FAST_FAILOVER)
     };
-    let older = items(nodes, "items").iter().filter(is_older);
+    let older = ObjectList(nodes).items().iter().filter(is_older);
     older.map(|node| Node(node).metadata().name()).collect()
 }
 

@@ -7,12 +7,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use coracle_api::json::{items, text};
-use coracle_api::typed::{Container, Node, Pod, PodSpec, VolumeMount};
+use coracle_api::typed::{self, Node, ObjectList, Pod, PodSpec, VolumeMount};
 use serde_json::Value;
 
 use super::Stack;
-use super::existing::{belongs_to, name_of, node_on_this_machine};
+use super::existing::{CLAIM, belongs_to, kind_of, name_of, node_on_this_machine};
 use super::import::Import;
 use crate::command::object::collection;
 use crate::compose::binds::real;
@@ -20,6 +19,7 @@ use crate::compose::plan::Plan;
 use crate::compose::project::Project;
 use crate::compose::{NODE_LABEL, SHARED_PATHS, object_name, pod_of};
 use crate::docker;
+use crate::docker::inspect::{Container, Mount};
 use crate::terminal::note;
 
 /// The labels of containers that name their Compose project, their service, and their pod.
@@ -82,8 +82,10 @@ impl Data {
         ))
     }
 
-    fn conflict_with_container(&self, container: &Value) -> Option<String> {
-        let mut written = writable_mounts(container).map(|mount| Path::new(text(mount, "Source")));
+    fn conflict_with_container(&self, container: &Container) -> Option<String> {
+        let mut written = container
+            .writable_mounts()
+            .map(|mount| mount.source.as_path());
         let path = written.find_map(|path| self.overlap(&real(path)))?;
         describe(container, &format!("writes to {}", path.display()))
     }
@@ -117,7 +119,7 @@ pub(super) async fn check(stack: &Stack<'_>, plan: &Plan, imports: &[Import<'_>]
     let known: BTreeSet<&str> = known.map(|pod| Pod(pod).metadata().uid()).collect();
     let foreign = containers
         .iter()
-        .filter(|container| !known.contains(label(container, POD_UID)));
+        .filter(|container| !known.contains(container.label(POD_UID)));
     conflicts.extend(foreign.filter_map(|container| data.conflict_with_container(container)));
     ensure!(
         conflicts.is_empty(),
@@ -128,8 +130,7 @@ pub(super) async fn check(stack: &Stack<'_>, plan: &Plan, imports: &[Import<'_>]
     let own = pods.iter().chain(&earlier_pods).filter(|pod| is_own(pod));
     let own: BTreeSet<&str> = own.map(|pod| Pod(pod).metadata().uid()).collect();
     for container in &containers {
-        if !own.contains(label(container, POD_UID))
-            && service_in(stack.project, container).is_none()
+        if !own.contains(container.label(POD_UID)) && service_in(stack.project, container).is_none()
         {
             warn_of_reader(container, imports);
         }
@@ -138,18 +139,18 @@ pub(super) async fn check(stack: &Stack<'_>, plan: &Plan, imports: &[Import<'_>]
 }
 
 /// A container that only reads, such as one that makes backups, would not notice an import.
-fn warn_of_reader(container: &Value, imports: &[Import<'_>]) {
+fn warn_of_reader(container: &Container, imports: &[Import<'_>]) {
     for import in imports {
-        let overlaps = |mount: &Value| {
-            let source = Path::new(text(mount, "Source"));
+        let overlaps = |mount: &Mount| {
+            let source = mount.source.as_path();
             // This leaves out `/`, and a tmpfs, which has no source.
             source.parent().is_some()
                 && (real(source).starts_with(&import.path) || import.path.starts_with(real(source)))
         };
-        if items(container, "Mounts").iter().any(overlaps) {
+        if container.mounts.iter().any(overlaps) {
             note(&format!(
                 "warning: the container {} will see only the outdated original of {}",
-                text(container, "Name").trim_start_matches('/'),
+                container.name(),
                 import.path.display()
             ));
         }
@@ -157,12 +158,16 @@ fn warn_of_reader(container: &Value, imports: &[Import<'_>]) {
 }
 
 /// A claim shares no files with Docker's volume, but each copy would get a part of the new data.
-fn check_no_service_runs_twice(stack: &Stack<'_>, plan: &Plan, containers: &[Value]) -> Result<()> {
-    let conflict = |container: &Value| {
+fn check_no_service_runs_twice(
+    stack: &Stack<'_>,
+    plan: &Plan,
+    containers: &[Container],
+) -> Result<()> {
+    let conflict = |container: &Container| {
         let service = service_in(stack.project, container)?;
         let is_planned = plan.services.iter().any(|planned| planned.name == service);
-        let volume = writable_mounts(container).find(|mount| mount["Type"] == "volume");
-        let name = text(volume.filter(|_| is_planned)?, "Name");
+        let volume = container.writable_mounts().find(|mount| mount.is_volume());
+        let name = &volume.filter(|_| is_planned)?.name;
         describe(
             container,
             &format!("has its data in Docker's volume {name}"),
@@ -192,20 +197,17 @@ async fn pods(stack: &Stack<'_>, data: &Data) -> Result<Vec<Value>> {
                 .await?
         }
     };
-    Ok(items(&list, "items").to_vec())
+    Ok(ObjectList(&list).items().to_vec())
 }
 
-async fn containers(node: &Value, plan: &Plan, data: &Data) -> Result<Vec<Value>> {
+async fn containers(node: &Value, plan: &Plan, data: &Data) -> Result<Vec<Container>> {
     const UNCHECKED: &str = "cannot check that no other container uses the project's data";
-    let has_claims = plan
-        .permanent
-        .iter()
-        .any(|object| object["kind"] == "PersistentVolumeClaim");
+    let has_claims = plan.permanent.iter().any(|object| kind_of(object) == CLAIM);
     if data.paths.is_empty() && !has_claims {
         return Ok(Vec::new());
     }
-    let handlers = items(&node["status"], "runtimeHandlers");
-    let has_engine = handlers.iter().any(|handler| handler["name"] == "docker");
+    let mut handlers = Node(node).runtime_handlers().into_iter().flatten();
+    let has_engine = handlers.any(|handler| handler == "docker");
     match docker::containers().await {
         Ok(listed) => Ok(listed),
         Err(error) if has_engine => Err(error.context(UNCHECKED)),
@@ -229,7 +231,7 @@ fn may_run_on(pod: &Value, node: &Value) -> bool {
 pub(super) fn written_by_pod(spec: &Value) -> Vec<PathBuf> {
     let spec = PodSpec(spec);
     let containers = spec.init_and_main_containers();
-    let mounts = containers.flat_map(Container::volume_mounts);
+    let mounts = containers.flat_map(typed::Container::volume_mounts);
     let source = |mount: VolumeMount<'_>| {
         let mut volumes = spec.volumes();
         let volume = volumes.find(|volume| volume.name() == mount.name())?;
@@ -244,43 +246,25 @@ pub(super) fn written_by_pod(spec: &Value) -> Vec<PathBuf> {
 }
 
 /// Returns the service of a container that Docker Compose has created for the project.
-pub(super) fn service_in(project: &Project, container: &Value) -> Option<String> {
-    let is_own = label(container, POD_UID).is_empty()
-        && object_name(label(container, PROJECT)) == project.name();
-    is_own.then(|| object_name(label(container, SERVICE)))
-}
-
-fn writable_mounts(container: &Value) -> impl Iterator<Item = &Value> {
-    items(container, "Mounts")
-        .iter()
-        .filter(|mount| mount["RW"] == true)
-}
-
-fn label<'a>(container: &'a Value, name: &str) -> &'a str {
-    text(&container["Config"]["Labels"], name)
+pub(super) fn service_in(project: &Project, container: &Container) -> Option<String> {
+    let is_own = container.label(POD_UID).is_empty()
+        && object_name(container.label(PROJECT)) == project.name();
+    is_own.then(|| object_name(container.label(SERVICE)))
 }
 
 /// Says what a container does, and how to end that. Returns `None` if it has stopped for good.
-fn describe(container: &Value, activity: &str) -> Option<String> {
-    let state = &container["State"];
-    // Only `unless-stopped` remembers a `docker stop` when the Engine starts.
-    let starts_at_boot = match text(&container["HostConfig"]["RestartPolicy"], "Name") {
-        "always" => true,
-        "on-failure" => state["ExitCode"] != 0,
-        _ => false,
-    };
-    // A paused or restarting container also counts as running.
-    let aside = if state["Running"] == true {
+fn describe(container: &Container, activity: &str) -> Option<String> {
+    let aside = if container.is_running() {
         ""
-    } else if starts_at_boot {
+    } else if container.starts_at_boot() {
         ", which Docker starts again at boot,"
     } else {
         return None;
     };
-    let name = text(container, "Name").trim_start_matches('/');
+    let name = container.name();
     // A pod's container inherits Compose's labels if that has built its image.
-    let remedy = match label(container, PROJECT) {
-        _ if !label(container, POD_UID).is_empty() => {
+    let remedy = match container.label(PROJECT) {
+        _ if !container.label(POD_UID).is_empty() => {
             "delete its workload in the cluster that runs it, or stop its `coracle dev`".to_owned()
         }
         "" => format!("remove it with: docker stop {name} && docker rm {name}"),
@@ -315,7 +299,7 @@ mod tests {
             let state = json!({"Running": false, "ExitCode": code});
             let container =
                 json!({"State": state, "HostConfig": {"RestartPolicy": {"Name": policy}}});
-            describe(&container, "writes").is_some()
+            describe(&serde_json::from_value(container).unwrap(), "writes").is_some()
         };
         assert!(counts("always", 0));
         assert!(counts("on-failure", 137));

@@ -6,9 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle_api::json::items;
 use coracle_os::process::ProcessGroup;
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::scope::{self, Role, Root};
 use crate::args::{Dev, Docker};
@@ -139,19 +138,26 @@ async fn cargo() -> Result<Vec<PathBuf>> {
     let mut built = Vec::new();
     for line in BufReader::new(messages).lines() {
         // A procedural macro may print anything.
-        let message: Value = serde_json::from_str(&line?).unwrap_or_default();
-        let files = items(&message, "filenames").iter();
-        let mut files = files.filter_map(Value::as_str).map(PathBuf::from);
+        let Ok(artifact) = serde_json::from_str::<Artifact>(&line?) else {
+            continue;
+        };
+        let mut files = artifact.filenames.into_iter();
         let Some(file) = files.find(|file| has_extension(file, "wasm")) else {
             continue;
         };
         // A dependency may be a `cdylib` too.
-        let package = Path::new(message["manifest_path"].as_str().unwrap_or_default());
-        if package.canonicalize()?.starts_with(&root) {
+        if artifact.manifest_path.canonicalize()?.starts_with(&root) {
             built.push(file);
         }
     }
     Ok(built)
+}
+
+/// Cargo's message about a target that it has built.
+#[derive(Deserialize)]
+struct Artifact {
+    manifest_path: PathBuf,
+    filenames: Vec<PathBuf>,
 }
 
 /// Returns the program to run: the user's choice, or the only one that Cargo has built.

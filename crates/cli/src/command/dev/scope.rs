@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use coracle_api::json::items;
-use serde_json::Value;
+use serde::Deserialize;
 use tokio::process::Command;
 
 use super::ignore_file::Glob;
@@ -99,9 +98,9 @@ pub(super) async fn of_cargo(directory: &Path) -> Vec<Root> {
         if !paths.insert(directory.clone()) {
             continue;
         }
-        let is_inside = |package: &Value| {
-            let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
-            manifest
+        let is_inside = |package: &Package| {
+            package
+                .manifest_path
                 .canonicalize()
                 .is_ok_and(|path| path.starts_with(&directory))
         };
@@ -114,14 +113,13 @@ pub(super) async fn of_cargo(directory: &Path) -> Vec<Root> {
                 paths.extend(outer.map(Path::to_owned));
                 continue;
             };
-            let root = Path::new(workspace["workspace_root"].as_str().unwrap_or_default());
+            let root = workspace.workspace_root;
             paths.extend(["Cargo.toml", "Cargo.lock", ".cargo"].map(|name| root.join(name)));
-            packages.extend_from_slice(items(&workspace, "packages"));
+            packages.extend(workspace.packages);
         }
         for package in packages.iter().filter(|package| is_inside(package)) {
-            let dependencies = items(package, "dependencies").iter();
-            let local = dependencies.filter_map(|dependency| dependency["path"].as_str());
-            unvisited.extend(local.map(PathBuf::from));
+            let dependencies = package.dependencies.iter();
+            unvisited.extend(dependencies.filter_map(|dependency| dependency.path.clone()));
         }
     }
     paths
@@ -130,7 +128,25 @@ pub(super) async fn of_cargo(directory: &Path) -> Vec<Root> {
         .collect()
 }
 
-async fn cargo_metadata(directory: &Path) -> Option<Value> {
+/// What `cargo metadata` prints.
+#[derive(Deserialize)]
+struct Workspace {
+    workspace_root: PathBuf,
+    packages: Vec<Package>,
+}
+
+#[derive(Deserialize)]
+struct Package {
+    manifest_path: PathBuf,
+    dependencies: Vec<Dependency>,
+}
+
+#[derive(Deserialize)]
+struct Dependency {
+    path: Option<PathBuf>,
+}
+
+async fn cargo_metadata(directory: &Path) -> Option<Workspace> {
     let mut cargo = Command::new("cargo");
     cargo.args(["metadata", "--no-deps", "--format-version=1"]);
     cargo

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::Result;
-use coracle_api::json::items;
+use coracle_api::typed::ObjectList;
 use coracle_base::Timestamp;
 use tokio::task::JoinSet;
 
@@ -179,7 +179,10 @@ impl Follower {
         let name = encode(&format!("metadata.name={}", self.instance.pod));
         let path = format!("{}&fieldSelector={name}", self.selection.pods);
         let list = connection.get(&path).await?;
-        let mut instances = self.selection.instances(items(&list, "items")).into_iter();
+        let mut instances = self
+            .selection
+            .instances(ObjectList(&list).items())
+            .into_iter();
         let Some(instance) = instances.find(|it| it.is_same_container(&self.instance)) else {
             return Ok(false);
         };

@@ -1,8 +1,7 @@
 //! Reads the logs of several pods together, line by line.
 
 use anyhow::{Result, ensure};
-use coracle_api::json::items;
-use coracle_api::typed::{ContainerStatus, Pod};
+use coracle_api::typed::{ContainerStatus, ObjectList, Pod};
 use coracle_base::Timestamp;
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -107,7 +106,7 @@ struct Merged {
 /// gets a note, because the others matter most when a node is lost.
 pub(super) async fn merged(connection: &Connection, selection: &Selection) -> Result<Vec<String>> {
     let list = connection.get(&selection.pods).await?;
-    let instances = selection.instances(items(&list, "items"));
+    let instances = selection.instances(ObjectList(&list).items());
     ensure!(
         !instances.is_empty(),
         "no such container has started in any of the pods"

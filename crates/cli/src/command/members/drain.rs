@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coracle_api::json::items;
 use coracle_api::storage::claim_name;
-use coracle_api::typed::Pod;
+use coracle_api::typed::{ObjectList, Pod};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -48,7 +47,7 @@ pub(super) async fn drain(connection: &Connection, node: &str, claims: &[String]
     // A template that names the node puts the replacement on it too, so compare the UIDs.
     let was_deleted = |pod: &Value| {
         pods.iter()
-            .any(|it| it["metadata"]["uid"] == pod["metadata"]["uid"])
+            .any(|it| Pod(it).metadata().uid() == Pod(pod).metadata().uid())
     };
     let have_exited = |active: &[Value]| !active.iter().any(was_deleted);
     let list = active_pods(node);
@@ -76,7 +75,8 @@ async fn pods_using(connection: &Connection, node: &str, claims: &[String]) -> R
         let mut names = volumes.filter_map(|volume| claim_name(metadata.name(), volume));
         names.any(|name| claims.contains(&format!("{}/{name}", metadata.namespace())))
     };
-    Ok(items(&list, "items")
+    Ok(ObjectList(&list)
+        .items()
         .iter()
         .filter(uses_claim)
         .cloned()

@@ -1,6 +1,8 @@
 //! `coracle run --job`: runs a program once. Standard output gets only the program's log.
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use coracle_api::json::set;
+use coracle_api::typed::{AnyObject, ContainerStateTerminated, ContainerStatus, Pod};
 use coracle_routes::OUTPUT_BYTES_HEADER;
 use http::Method;
 use serde_json::Value;
@@ -27,7 +29,7 @@ pub(super) async fn run(
     workload.check_claims(&existing)?;
     let mut objects = workload.job_objects(image, &existing);
     workload.check_is_ours(&objects, &existing)?;
-    objects.retain(|object| object["kind"] != CLAIM || existing.find(object).is_null());
+    objects.retain(|object| AnyObject(object).kind() != CLAIM || existing.find(object).is_null());
     if let Some(program) = program {
         program.import(connection, image).await?;
         if let Some(warning) = image::missing_imports(connection, image).await {
@@ -101,18 +103,17 @@ pub(super) async fn create(
 ) -> Result<String> {
     let mut created = Value::Null;
     for mut object in objects {
-        let kind = object["kind"].as_str().unwrap_or_default();
+        let kind = AnyObject(&object).kind();
         let path = collection(kind, namespace)?;
         if kind == "Job" {
-            if let Some(metadata) = object["metadata"].as_object_mut() {
-                metadata.remove("name");
-            }
+            set(&mut object["metadata"], "name", Value::Null);
             object["metadata"]["generateName"] = format!("{prefix}-").into();
         }
         (_, created) = connection.json(Method::POST, &path, JSON, &object).await?;
     }
-    let name = created["metadata"]["name"].as_str();
-    Ok(name.context("the server returned no Job")?.to_owned())
+    let name = AnyObject(&created).metadata().name();
+    ensure!(!name.is_empty(), "the server returned no Job");
+    Ok(name.to_owned())
 }
 
 /// Prints the log of the Job's pod, and returns its exit code. `pods` is the path that lists it.
@@ -128,30 +129,34 @@ async fn follow(
     let mut watch = connection.watch(pods);
     watch.changed().await?;
     loop {
-        let pod = watch.objects().first().unwrap_or(&Value::Null);
-        let state = &pod["status"]["containerStatuses"][0]["state"];
-        let exit_code = state["terminated"]["exitCode"].as_i64();
-        if !has_printed && (exit_code.is_some() || state["running"].is_object()) {
+        let pod = Pod(watch.objects().first().unwrap_or(&Value::Null));
+        let status = pod.status().container_statuses().next();
+        let state = status.unwrap_or(ContainerStatus(&Value::Null)).state();
+        let exit_code = state
+            .terminated()
+            .present()
+            .map(ContainerStateTerminated::exit_code);
+        if !has_printed && (exit_code.is_some() || state.running().exists()) {
             has_printed = true;
             print_log(connection, namespace, pod).await?;
             continue;
         }
         if let Some(code) = exit_code {
-            let reason = state["terminated"]["reason"].as_str().unwrap_or_default();
+            let reason = state.terminated().reason();
             if !matches!(reason, "" | "Completed" | "Error") {
                 note(&format!("The program was terminated: {reason}."));
             }
             return Ok(code);
         }
         // Another run that ends just as this one starts can mistake its image for an unused one.
-        if state["waiting"]["reason"] == "ErrImageNeverPull"
+        if state.waiting().reason() == "ErrImageNeverPull"
             && let Some(program) = program
-            && let Some(image) = pod["spec"]["containers"][0]["image"].as_str()
+            && let Some(container) = pod.spec().containers().next()
         {
-            images::import_if_missing(connection, image, program).await?;
+            images::import_if_missing(connection, container.image(), program).await?;
         }
         // A running program may take as long as it likes.
-        if !state["running"].is_object() {
+        if !state.running().exists() {
             let explanation = connection.why("job", namespace, &job.name).await?;
             patience.excuse_compiling(connection, pods).await?;
             if patience.is_over(&explanation) {
@@ -163,9 +168,8 @@ async fn follow(
 }
 
 /// Follows a pod's log to its end. Losing the log is no reason to stop the program.
-async fn print_log(connection: &Connection, namespace: &str, pod: &Value) -> Result<()> {
-    let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-    let pod = Object::new("Pod", namespace, name)?;
+async fn print_log(connection: &Connection, namespace: &str, pod: Pod<'_>) -> Result<()> {
+    let pod = Object::new("Pod", namespace, pod.metadata().name())?;
     match copy_log(connection, &pod).await {
         Ok(0) => {}
         Ok(missing) => note(&format!(

@@ -2,6 +2,7 @@
 
 use coracle_api::annotations::calls::INSTANCES;
 use coracle_api::annotations::initialize::INITIALIZE;
+use coracle_api::typed::PersistentVolumeClaim;
 use coracle_api::workload::pod::{FUEL, escape_references};
 use serde_json::{Value, json};
 
@@ -87,7 +88,7 @@ impl Workload<'_> {
     }
 
     pub(super) fn replicas(&self, existing: &Existing) -> u64 {
-        let current = existing.get("Deployment")["spec"]["replicas"].as_u64();
+        let current = existing.replicas();
         self.options
             .replicas
             .map(u64::from)
@@ -129,13 +130,12 @@ impl Workload<'_> {
     /// A claim can neither shrink nor change its class, so both default to what it has.
     fn claim(&self, name: &str, existing: &Existing) -> Value {
         let options = self.options;
-        let current = &existing.claim(name)["spec"];
-        let current_size = current["resources"]["requests"]["storage"].as_str();
-        let size = options.volume_size.as_deref().or(current_size);
+        let current = PersistentVolumeClaim(existing.claim(name));
+        let size = options.volume_size.as_deref().or(current.requested_size());
         let requests = json!({"storage": size.unwrap_or(VOLUME_SIZE)});
         let mut spec =
             json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": requests}});
-        let current_class = current["storageClassName"].as_str();
+        let current_class = current.spec().storage_class_name();
         if let Some(class) = options.volume_class.as_deref().or(current_class) {
             spec["storageClassName"] = class.into();
         }

@@ -3,8 +3,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_api::annotations::compose::{CONTAINER_OPTIONS, ContainerOptions};
-use coracle_api::json::{items, set, text};
-use coracle_api::typed::Pod;
+use coracle_api::json::set;
+use coracle_api::typed::{Container, ObjectList, Pod, Workload};
 use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
@@ -64,8 +64,8 @@ async fn find_template(
     ));
     for kind in WORKLOADS {
         let path = format!("{}?labelSelector={selector}", collection(kind, namespace)?);
-        if let Some(workload) = items(&connection.get(&path).await?, "items").first() {
-            return Ok(Some(workload["spec"]["template"].clone()));
+        if let Some(workload) = ObjectList(&connection.get(&path).await?).items().first() {
+            return Ok(Some(Workload(workload).spec().template().json().clone()));
         }
     }
     Ok(None)
@@ -98,7 +98,7 @@ fn adapt(mut template: Value, service: &str, options: &WorkloadOptions) -> Resul
         set(pod, field, Value::Null);
     }
     if let Some(Value::Array(steps)) = pod.get_mut("initContainers") {
-        steps.retain(|step| !text(step, "name").starts_with(PRE_START_PREFIX));
+        steps.retain(|step| !Container(step).name().starts_with(PRE_START_PREFIX));
     }
 
     let container = &mut pod["containers"][0];

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use anyhow::{Result, bail, ensure};
 use coracle::cli::{mount_path, unmounted_volumes};
 use coracle_api::Quantity;
-use coracle_api::json::{items, text};
+use coracle_api::typed::{PersistentVolumeClaim, PodSpec};
 
 use super::workload::{Existing, Workload};
-use crate::compose::pod_of;
+use crate::compose::{main_container, pod_of};
 use crate::docker::LocalImage;
 use crate::image_volumes::{check_none_is_left_out, claim_name, find_directories};
 use crate::terminal::note;
@@ -120,11 +120,11 @@ impl Workload<'_> {
 
     /// Fails if an option asks for a change that an existing claim would not get.
     fn check_options_fit(&self, claim: &str, existing: &Existing) -> Result<()> {
-        let spec = &existing.claim(claim)["spec"];
-        if spec.is_null() {
+        let spec = PersistentVolumeClaim(existing.claim(claim)).spec();
+        if !spec.exists() {
             return Ok(());
         }
-        let class = text(spec, "storageClassName");
+        let class = spec.storage_class_name().unwrap_or_default();
         if let Some(wanted) = &self.options.volume_class {
             ensure!(
                 wanted == class,
@@ -135,7 +135,9 @@ impl Workload<'_> {
         if let Some(wanted) = &self.options.volume_size
             && self.is_job
         {
-            let size = text(&spec["resources"]["requests"], "storage");
+            let size = PersistentVolumeClaim(existing.claim(claim))
+                .requested_size()
+                .unwrap_or_default();
             ensure!(
                 wanted.parse::<Quantity>().ok() == size.parse().ok(),
                 "the claim {claim} already requests {size}, and a Job does not resize it; \
@@ -148,12 +150,12 @@ impl Workload<'_> {
 
 /// Returns the program's claim that the current Deployment mounts at a path.
 fn mounted_claim(existing: &Existing, path: &str) -> Option<String> {
-    let pod = pod_of(existing.get("Deployment"));
-    let mut mounts = items(&pod["containers"][0], "volumeMounts").iter();
-    let mount = mounts.find(|mount| mount_path(text(mount, "mountPath")) == path)?;
-    let mut volumes = items(pod, "volumes").iter();
-    let volume = volumes.find(|volume| volume["name"] == mount["name"])?;
-    let claim = text(&volume["persistentVolumeClaim"], "claimName");
+    let deployment = existing.get("Deployment");
+    let mut mounts = main_container(deployment).volume_mounts();
+    let mount = mounts.find(|mount| mount_path(mount.mount_path()) == path)?;
+    let mut volumes = PodSpec(pod_of(deployment)).volumes();
+    let volume = volumes.find(|volume| volume.name() == mount.name())?;
+    let claim = volume.persistent_volume_claim().claim_name();
     existing
         .claims
         .contains_key(claim)

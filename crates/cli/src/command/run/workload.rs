@@ -6,9 +6,8 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
-use coracle_api::json::{items, text};
 use coracle_api::name::dns_1035_label;
-use coracle_api::typed::{Pod, Service};
+use coracle_api::typed::{self, AnyObject, ObjectList, Pod, Service};
 use coracle_api::well_known::{BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
 use coracle_why::{Explanation, Verdict};
 use serde_json::Value;
@@ -60,10 +59,10 @@ impl Manager {
     }
 
     fn of(object: &Value) -> Option<Self> {
-        let label = &object["metadata"]["labels"][MANAGED_BY];
+        let label = AnyObject(object).metadata().labels().get(MANAGED_BY);
         [Self::Run, Self::Dev]
             .into_iter()
-            .find(|manager| *label == manager.label())
+            .find(|manager| label == Some(manager.label()))
     }
 
     /// Returns the part of a program's image names that precedes the tag.
@@ -92,8 +91,8 @@ impl Existing {
         }
         let mut claims = BTreeMap::new();
         let listed = connection.get(&collection(CLAIM, namespace)?).await?;
-        for claim in items(&listed, "items") {
-            let claim_name = text(&claim["metadata"], "name");
+        for claim in ObjectList(&listed).items() {
+            let claim_name = AnyObject(claim).metadata().name();
             if claim_name == name || is_claim_of(name, claim_name) {
                 claims.insert(claim_name.to_owned(), claim.clone());
             }
@@ -106,10 +105,15 @@ impl Existing {
 
     /// Returns the object that a planned one would replace, or null.
     pub(super) fn find(&self, planned: &Value) -> &Value {
-        match text(planned, "kind") {
-            CLAIM => self.claim(text(&planned["metadata"], "name")),
+        match AnyObject(planned).kind() {
+            CLAIM => self.claim(AnyObject(planned).metadata().name()),
             kind => self.get(kind),
         }
+    }
+
+    pub(super) fn replicas(&self) -> Option<u64> {
+        let deployment = typed::Workload(self.get("Deployment"));
+        deployment.spec().replicas().map(i64::unsigned_abs)
     }
 
     /// Returns a claim, or null.
@@ -299,8 +303,8 @@ impl<'a> Workload<'a> {
             if !found.is_null() && Manager::of(found) != Some(self.manager) {
                 bail!(
                     "{}/{} exists, and `{}` did not create it; choose another --name",
-                    text(object, "kind").to_lowercase(),
-                    text(&object["metadata"], "name"),
+                    AnyObject(object).kind().to_lowercase(),
+                    AnyObject(object).metadata().name(),
                     self.manager.label().replace('-', " ")
                 );
             }
@@ -320,7 +324,11 @@ impl<'a> Workload<'a> {
         self.check_is_ours(&objects, &existing)?;
         self.check_claims(&existing)?;
         let mut unwanted = existing.kinds_of(self.manager);
-        unwanted.retain(|kind| objects.iter().all(|object| object["kind"] != *kind));
+        unwanted.retain(|kind| {
+            objects
+                .iter()
+                .all(|object| AnyObject(object).kind() != *kind)
+        });
         let objects = Manifest::from_objects(objects)?;
         if let Some(program) = program
             && let Some(record) = program.import(connection, image).await?
@@ -344,7 +352,7 @@ impl<'a> Workload<'a> {
             self.avoid_taken_ports(connection).await?;
         }
         identity.note_claims(connection, &existing, &self.claim_mounts(&existing));
-        if self.options.replicas.is_none() && existing.get("Deployment")["spec"]["replicas"] == 0 {
+        if self.options.replicas.is_none() && existing.replicas() == Some(0) {
             note(
                 "The Deployment stays at 0 pods, so the program has not been tried; pass --replicas to start it.",
             );
@@ -488,7 +496,7 @@ impl Patience {
     ) -> Result<()> {
         if self.began.elapsed() > COMPILING_CHECK {
             let pods = connection.get(pods).await?;
-            if items(&pods, "items").iter().map(Pod).any(is_compiling) {
+            if ObjectList(&pods).items().iter().map(Pod).any(is_compiling) {
                 self.began = Instant::now();
             }
         }

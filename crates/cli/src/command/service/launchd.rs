@@ -71,6 +71,10 @@ impl Manager {
         Ok(self.property("pid").unwrap_or_default())
     }
 
+    pub(super) fn is_running(self) -> Result<bool> {
+        Ok(self.property("state").as_deref() == Some("running"))
+    }
+
     pub(super) fn state(self) -> Result<String> {
         Ok(self
             .property("state")
@@ -99,7 +103,7 @@ impl Manager {
                 .is_some_and(|code| code.starts_with(char::is_numeric))
         };
         until("start", START_WAIT, || {
-            Ok(self.state()? == "running" || has_exited())
+            Ok(self.is_running()? || has_exited())
         })
     }
 

@@ -86,6 +86,10 @@ impl Manager {
             .map_err(|error| advised(error, "`coracle up -d` works without it"))
     }
 
+    pub(super) fn is_running(self) -> Result<bool> {
+        Ok(self.property("SubState")? == "running")
+    }
+
     pub(super) fn state(self) -> Result<String> {
         Ok(format!(
             "{}, {}",

@@ -59,6 +59,10 @@ impl Manager {
         Ok(fs::read_to_string(self.path()?.with_extension("pid")).unwrap_or_default())
     }
 
+    pub(super) fn is_running(self) -> Result<bool> {
+        Ok(self.process()?.parse().is_ok_and(is_running))
+    }
+
     pub(super) fn state(self) -> Result<String> {
         let state = match self.process()?.parse() {
             Ok(pid) if is_running(pid) => "running",

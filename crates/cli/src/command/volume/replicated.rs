@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api::storage::{DIRECTORY_FAILED, RELEASE_COPIES};
-use coracle_api::typed::{Node, PersistentVolume};
+use coracle_api::typed::{Node, ObjectList, PersistentVolume};
 use coracle_routes::table::ListVolumes;
 use coracle_routes::types::{CopyRecord, CopyState, VolumeRecord};
 use coracle_volume::placement::{NodeState, Observed, Placement};
@@ -42,7 +42,7 @@ impl Inspected {
             NodeState::of(nodes.find(|node| node.metadata().name() == name)?)
         });
         Some(Self {
-            title: claims::name(&volume["spec"]["claimRef"]).unwrap_or(replicated.handle),
+            title: claims::of_volume(PersistentVolume(volume)).unwrap_or(replicated.handle),
             placement: replicated.placement,
             observed,
         })
@@ -50,7 +50,7 @@ impl Inspected {
 
     async fn read(connection: &Connection, volume: &Value) -> Result<Self> {
         let nodes = connection.get(NODES).await?;
-        Self::of(volume, coracle_api::json::items(&nodes, "items")).context(
+        Self::of(volume, ObjectList(&nodes).items()).context(
             "the claim is not replicated; `coracle volume restore` restores it from a backup",
         )
     }
@@ -63,7 +63,7 @@ impl Inspected {
 /// Returns the replicated volumes that have a copy on a node.
 async fn volumes_on(connection: &Connection, node: &str) -> Result<Vec<Inspected>> {
     let volumes = connection.get(VOLUMES).await?;
-    let mut volumes: Vec<&Value> = coracle_api::json::items(&volumes, "items").iter().collect();
+    let mut volumes: Vec<&Value> = ObjectList(&volumes).items().iter().collect();
     volumes.retain(|volume| {
         let replicated = ReplicatedVolume::of(PersistentVolume(volume));
         replicated.is_some_and(|it| it.placement.copy_on(node).is_some())
@@ -72,7 +72,7 @@ async fn volumes_on(connection: &Connection, node: &str) -> Result<Vec<Inspected
         return Ok(Vec::new());
     }
     let nodes = connection.get(NODES).await?;
-    let nodes = coracle_api::json::items(&nodes, "items");
+    let nodes = ObjectList(&nodes).items();
     let snapshots = volumes.iter().filter_map(|it| Inspected::of(it, nodes));
     Ok(snapshots.collect())
 }
@@ -133,7 +133,7 @@ fn describe(volume: &VolumeRecord, copy: &CopyRecord) -> String {
 fn local_row(volume: &Value) -> Option<[String; 3]> {
     let typed = PersistentVolume(volume);
     let node = typed.local_node()?;
-    let title = claims::name(&volume["spec"]["claimRef"]);
+    let title = claims::of_volume(PersistentVolume(volume));
     let capacity = u64::try_from(typed.capacity().units()).unwrap_or_default();
     let state = if typed.status().reason() == DIRECTORY_FAILED {
         "its directory is missing or unusable"
@@ -204,7 +204,7 @@ pub(super) async fn revive(claim: &Claim, revival: Revival) -> Result<()> {
     let revived = revived.with_context(refused)?;
     annotate(&connection, &volume, placement_annotations(&revived)).await?;
     let nodes = connection.get(NODES).await?;
-    let nodes = coracle_api::json::items(&nodes, "items");
+    let nodes = ObjectList(&nodes).items();
     let is_available =
         |volume: &Value| Inspected::of(volume, nodes).is_some_and(|it| it.is_available());
     ensure!(

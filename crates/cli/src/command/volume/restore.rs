@@ -210,15 +210,15 @@ async fn find_target(connection: &Connection, claim: &Claim) -> Result<Option<Va
 /// Fills a claim, and creates it first if necessary.
 pub(crate) async fn import(connection: &Connection, claim: &Claim, import: Import) -> Result<()> {
     let present = find_target(connection, claim).await?;
-    let size = &import.saved["spec"]["resources"]["requests"]["storage"];
+    let size = PersistentVolumeClaim(&import.saved).requested_size();
     ensure!(
-        present.is_some() || *size != "",
+        present.is_some() || size != Some(""),
         "the claim {} does not exist, and these files do not say its class and size; create the claim first",
         full_name(connection, claim)
     );
     let is_bound = present
         .as_ref()
-        .is_some_and(|present| present["status"]["phase"] == "Bound");
+        .is_some_and(|present| PersistentVolumeClaim(present).status().phase() == "Bound");
     let before = if is_bound {
         volume_of(connection, claim).await?
     } else {
@@ -346,20 +346,21 @@ async fn bind(
         object["apiVersion"] = "v1".into();
         object["kind"] = "PersistentVolumeClaim".into();
         object["metadata"]["name"] = claim.name.as_str().into();
-        object["metadata"]["labels"] = saved["metadata"]["labels"].clone();
+        let saved = PersistentVolumeClaim(saved);
+        object["metadata"]["labels"] = saved.metadata().labels().json().clone();
         // These say what the claim is to the Compose project that its labels name.
-        if !saved["metadata"]["labels"].is_null() {
+        if !saved.metadata().labels().json().is_null() {
             for key in [VOLUME_NAME, IMPORTED_FROM] {
-                let value = saved["metadata"]["annotations"][key].clone();
+                let value = saved.metadata().annotations().get(key);
                 set(&mut object["metadata"]["annotations"], key, value);
             }
         }
-        if PersistentVolumeClaim(saved).is_database() {
+        if saved.is_database() {
             object["metadata"]["annotations"][DATABASE] = "true".into();
         }
-        for field in ["accessModes", "resources", "storageClassName"] {
-            object["spec"][field] = saved["spec"][field].clone();
-        }
+        object["spec"]["accessModes"] = saved.spec().access_modes().json().into();
+        object["spec"]["resources"] = saved.spec().resources().json().clone();
+        object["spec"]["storageClassName"] = saved.spec().storage_class_name().into();
         let path = format!(
             "/api/v1/namespaces/{}/persistentvolumeclaims",
             encode(claim.namespace.on(connection))
