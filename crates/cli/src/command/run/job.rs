@@ -158,8 +158,8 @@ async fn follow(
         // A running program may take as long as it likes.
         if !state.running().exists() {
             let explanation = connection.why("job", namespace, &job.name).await?;
-            patience.excuse_compiling(connection, pods).await?;
-            if patience.is_over(&explanation) {
+            let is_over = patience.is_over_unless_compiling(&explanation, connection.get(pods));
+            if is_over.await? {
                 bail!("{job} did not finish: {}", explanation.cause);
             }
         }

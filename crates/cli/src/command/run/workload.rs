@@ -377,8 +377,8 @@ impl<'a> Workload<'a> {
             if explanation.verdict == Verdict::Healthy {
                 return Ok(true);
             }
-            patience.excuse_compiling(connection, &pods).await?;
-            if patience.is_over(&explanation) {
+            let is_over = patience.is_over_unless_compiling(&explanation, connection.get(&pods));
+            if is_over.await? {
                 if self.manager == Manager::Dev {
                     // The terminal already shows the log, and the earlier versions' failures.
                     explanation.logs.clear();
@@ -488,23 +488,24 @@ impl Patience {
         changed
     }
 
-    /// Starts the wait anew if one of the pods that this path lists is being compiled.
-    pub(super) async fn excuse_compiling(
+    /// Like [`Self::is_over`], but the wait starts anew while one of the `pods` is being compiled.
+    /// That list is awaited only once the wait has become long.
+    pub(super) async fn is_over_unless_compiling(
         &mut self,
-        connection: &Connection,
-        pods: &str,
-    ) -> Result<()> {
+        explanation: &Explanation,
+        pods: impl Future<Output = Result<Value>>,
+    ) -> Result<bool> {
         if self.began.elapsed() > COMPILING_CHECK {
-            let pods = connection.get(pods).await?;
+            let pods = pods.await?;
             if ObjectList(&pods).items().iter().map(Pod).any(is_compiling) {
                 self.began = Instant::now();
             }
         }
-        Ok(())
+        Ok(self.is_over(explanation))
     }
 
     /// Takes the latest explanation, and returns whether to give up.
-    pub(super) fn is_over(&mut self, explanation: &Explanation) -> bool {
+    fn is_over(&mut self, explanation: &Explanation) -> bool {
         let now = Instant::now();
         if matches!(explanation.verdict, Verdict::Failing | Verdict::Unknown) {
             self.failing += now - self.last_look;
@@ -519,5 +520,40 @@ impl Patience {
             (self.report)(&format!("Waiting: {}", self.cause));
         }
         self.failing > FAILING_MAX || now - self.began > WAITING_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Looks at a waiting pod every second for an hour, and returns the minute in which it gives up.
+    async fn gives_up(patience: &mut Patience, reason: &str) -> Option<u64> {
+        let explanation = json!({
+            "subject": "job/task", "now": "", "verdict": Verdict::Waiting, "cause": "It waits.",
+            "details": [], "advice": [], "changes": [], "timeline": [], "logs": [], "unread": [],
+        });
+        let explanation = serde_json::from_value(explanation).unwrap();
+        let container = json!({"state": {"waiting": {"reason": reason}}});
+        let pods = json!({"items": [{"status": {"containerStatuses": [container]}}]});
+        for second in 0..3_600 {
+            let list = async { Ok(pods.clone()) };
+            let is_over = patience.is_over_unless_compiling(&explanation, list);
+            if is_over.await.unwrap() {
+                return Some(second / 60);
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        None
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_a_pod_is_limited_except_while_its_program_is_compiled() {
+        let mut patience = Patience::new(|_| ());
+        assert_eq!(gives_up(&mut patience, "Compiling").await, None);
+        let minute = gives_up(&mut patience, "ContainerCreating").await;
+        assert!(matches!(minute, Some(9 | 10)), "{minute:?}");
     }
 }
