@@ -4,11 +4,13 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
+use std::time::Duration;
 
+use coracle_base::Timestamp;
 use coracle_runtime::{
     ContainerId, ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource,
 };
-use coracle_runtime_wasm::WasmOptions;
+use coracle_runtime_wasm::{Placement, WasmOptions};
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World, component, spec};
@@ -355,4 +357,45 @@ fn a_module_lists_a_directory_that_fills_many_buffers_and_sees_a_change_the_next
         ("list:/many", &*after),
     ];
     check(&world, "wasi1", "lists", &[mount("many", "/many")], &steps);
+}
+
+/// Reads its first volume one entry at a time, and removes each file that it finds. The names may
+/// have up to three letters.
+const REMOVES_WHILE_LISTING: &str = r#"(module
+    (import "wasi_snapshot_preview1" "fd_readdir" (func $list (param i32 i32 i32 i64 i32) (result i32)))
+    (import "wasi_snapshot_preview1" "path_unlink_file" (func $remove (param i32 i32 i32) (result i32)))
+    (memory (export "memory") 1)
+    (func (export "_start")
+        (loop $next
+            (if (call $list (i32.const 4) (i32.const 0) (i32.const 27) (i64.load (i32.const 0)) (i32.const 64))
+                (then unreachable))
+            (if (i32.load (i32.const 64)) (then
+                (drop (call $remove (i32.const 4) (i32.const 24) (i32.load (i32.const 16))))
+                (br $next))))))"#;
+
+/// A directory that was listed again for each buffer would seem to lack every other file.
+#[tokio::test(start_paused = true)]
+async fn under_virtual_time_a_module_gets_one_listing_however_many_buffers_it_fills() {
+    let node = tempfile::tempdir().unwrap();
+    for number in 0..100 {
+        fs::write(node.path().join(number.to_string()), "").unwrap();
+    }
+    let mut options = WasmOptions::default();
+    options.placement = Placement::Inline {
+        wall: Timestamp::EPOCH,
+        seed: 1,
+    };
+    let world = World::with(options);
+    let program = REMOVES_WHILE_LISTING.as_bytes();
+    world.runtime.import("guest", program).unwrap();
+    write(&world, "many", host_path(node.path(), &[]));
+    let mut container = spec("guest");
+    container.mounts = vec![mount("many", "/many")];
+    let id = container.id.clone();
+    world.send(RuntimeCommand::CreateContainer(Box::new(container)));
+    world.send(RuntimeCommand::StartContainer(id.clone()));
+    // The paused clock advances only once the guest has nothing left to do.
+    tokio::time::sleep(Duration::from_mins(1)).await;
+    assert_eq!(world.exit(&id).code, 0);
+    assert_eq!(fs::read_dir(node.path()).unwrap().count(), 0);
 }

@@ -230,10 +230,7 @@ async fn read_directory(
     let mut count = 0;
     if listing.is_none() {
         complete_skeleton(guest, fd).await?;
-        let listed = guest
-            .wasi
-            .fd_readdir(memory, fd.into(), buffer, capacity, cookie);
-        count = listed.await?;
+        count = list(guest, memory, fd, buffer, capacity, cookie).await?;
         if count == capacity {
             listing = take_listing(guest, fd, cookie).await;
         }
@@ -248,14 +245,33 @@ async fn read_directory(
     Ok(count)
 }
 
+/// Like [`read_directory`], but lists the whole directory each time.
+async fn list(
+    guest: &mut PodGuest,
+    memory: &mut GuestMemory<'_>,
+    fd: i32,
+    buffer: GuestPtr<u8>,
+    capacity: u32,
+    cookie: u64,
+) -> Result<u32, Error> {
+    if guest.wasi_env.mounts.attributes.is_none() {
+        let wasi = &mut guest.wasi;
+        return wasi
+            .fd_readdir(memory, fd.into(), buffer, capacity, cookie)
+            .await;
+    }
+    let bytes = virtual_time::read_directory(guest, fd, cookie, capacity)?;
+    let count = bytes.len() as u32;
+    memory.copy_from_slice(&bytes, buffer.as_array(count))?;
+    Ok(count)
+}
+
 /// Returns `None` if the container has no memory for the listing. Reading is then only slower.
 async fn take_listing(guest: &mut PodGuest, fd: i32, cookie: u64) -> Option<Listing> {
     let mut bytes = vec![0; LISTING_BYTES_MAX as usize];
     let mut own = GuestMemory::Unshared(&mut bytes);
     let start = GuestPtr::new(0);
-    let listed = guest
-        .wasi
-        .fd_readdir(&mut own, fd.into(), start, LISTING_BYTES_MAX, cookie);
+    let listed = list(guest, &mut own, fd, start, LISTING_BYTES_MAX, cookie);
     let count = listed.await.ok()?;
     bytes.truncate(count as usize);
     bytes.shrink_to_fit();
@@ -267,11 +283,15 @@ async fn take_listing(guest: &mut PodGuest, fd: i32, cookie: u64) -> Option<List
 async fn complete_skeleton(guest: &mut PodGuest, fd: i32) -> Result<(), Error> {
     let files = &guest.module_files;
     // The entries include inode numbers, which wasmtime derives from real files.
-    if let Some(skeleton) = files.meter(fd).and_then(Meter::skeleton).cloned()
+    if let Some(meter) = files
+        .meter(fd)
+        .filter(|it| it.skeleton().is_some())
+        .cloned()
         && let Some(Descriptor::Dir(dir)) = files.descriptor(fd)
     {
         let directory = Arc::clone(&dir.dir);
-        if let Err(error) = run_blocking(move || skeleton.complete(&directory)).await {
+        let complete = move || meter.on_replicated(&directory, |it| it.complete(&directory));
+        if let Some(Err(error)) = run_blocking(complete).await {
             return Err(error_of(guest, &error));
         }
     }

@@ -1,8 +1,9 @@
 //! The entries of a directory that a module reads in several calls.
 //!
-//! wasmtime lists the whole directory again for each call of `fd_readdir`, and Go's buffer holds
-//! about 200 entries. So a listing that does not fit is taken once, and later calls are answered
-//! from it. As in POSIX, they need not show changes since the first call.
+//! wasmtime lists the whole directory again for each call of `fd_readdir`, and so does the
+//! function for virtual time. Go's buffer holds about 200 entries. So a listing that does not fit is
+//! taken once, and later calls are answered from it. As in POSIX, they need not show changes since
+//! the first call.
 
 use crate::memory::Held;
 

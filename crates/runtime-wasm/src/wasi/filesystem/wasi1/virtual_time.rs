@@ -8,7 +8,6 @@ use std::time::Duration;
 use cap_std::fs::{Dir, FileType};
 use coracle_os::errno::EILSEQ;
 use coracle_sandbox::attributes::NewTimes;
-use coracle_sandbox::usage::Meter;
 use wasmtime::{Caller, Linker};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::types::{Errno, Error, Filestat, Filetype, Fstflags};
@@ -35,12 +34,6 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     }
     link!(fd_filestat_set_times(fd: i32, read: i64, written: i64, which: i32), |guest, _memory| {
         set_times(guest, &open(guest, fd)?, read, written, which)
-    });
-    link!(fd_readdir(fd: i32, buffer: i32, len: i32, cookie: i64, out: i32), |guest, memory| {
-        let bytes = read_directory(guest, fd, cookie as u64, len as u32)?;
-        let count = bytes.len() as u32;
-        memory.copy_from_slice(&bytes, GuestPtr::new((buffer as u32, count)))?;
-        Ok(memory.write(GuestPtr::new(out as u32), count)?)
     });
     link!(path_filestat_get(fd: i32, flags: i32, path: i32, len: i32, out: i32), |guest, memory| {
         let path = read_text(memory, GuestPtr::new((path as u32, len as u32)))?;
@@ -135,15 +128,15 @@ fn set_times(
 }
 
 /// Returns the first `capacity` bytes of a directory's entries from the index `cookie` on.
-fn read_directory(guest: &PodGuest, fd: i32, cookie: u64, capacity: u32) -> Result<Vec<u8>, Error> {
+pub(super) fn read_directory(
+    guest: &PodGuest,
+    fd: i32,
+    cookie: u64,
+    capacity: u32,
+) -> Result<Vec<u8>, Error> {
     let Some(Descriptor::Dir(dir)) = guest.module_files.descriptor(fd) else {
         return Err(Errno::Badf.into());
     };
-    let complete =
-        |meter: &Meter| meter.on_replicated(&dir.dir, |skeleton| skeleton.complete(&dir.dir));
-    if let Some(completed) = guest.module_files.meter(fd).and_then(complete) {
-        completed.map_err(|error| error_of(guest, &error))?;
-    }
     let first = usize::try_from(cookie).unwrap_or(usize::MAX);
     encode_entries(&guest.wasi_env.mounts, &dir.dir, first, capacity as usize)
         .map_err(|error| error_of(guest, &error))
