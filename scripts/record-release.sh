@@ -26,4 +26,4 @@ echo kept >"${volume[0]}/note"
 sed -i "s|^$HOME|..|" data/key-file
 rm -r .config/coracle/keys/directories
 # Machine code is only a cache.
-tar --owner=0 --group=0 --exclude='*.cwasm' -czf "$releases/$("$program" --version | cut -d' ' -f2).tar.gz" .config backup data
+tar --owner=0 --group=0 --exclude='*.coracle-code' -czf "$releases/$("$program" --version | cut -d' ' -f2).tar.gz" .config backup data

@@ -237,7 +237,7 @@ routes! {
     ListImages: GET "/images" ((), NoBody) -> Json<ImageList> {}
     /// Imports a WebAssembly program or the archive of a container image.
     ImportImage: PUT "/images" (NameParameters, Binary) -> Json<ImportedImage> {}
-    /// Removes an image and its compiled code from all nodes.
+    /// Removes an image from all nodes.
     RemoveImage: DELETE "/images" (NameParameters, NoBody) -> Json<Empty> {}
     /// Removes the imported images that no pod and no pod template refers to.
     PruneImages: DELETE "/images/unused" (PruneParameters, NoBody) -> Json<PrunedImages> {

@@ -12,8 +12,9 @@
 //!
 //! An image from `coracle dev` starts on quick code whatever its size.
 //!
-//! Outside virtual time, a state directory stores only optimized code. A cache stores quick code
-//! too, because a short test finishes before Cranelift does.
+//! Code is stored by digest, and outlives its image (`store.rs`). Outside virtual time, a state
+//! directory gets only optimized code. A shared directory gets quick code too, because a short test
+//! finishes before Cranelift does.
 //!
 //! A step starts only when the machine has the memory that it is estimated to need. If there is
 //! only enough for Winch, the quick code stays in use.
@@ -24,7 +25,6 @@
 //! The code of an idle library is unloaded, and its next call loads it again (`unload.rs`).
 
 pub(crate) mod binary;
-mod cache;
 pub(crate) mod child;
 pub(crate) mod compiled;
 pub(crate) mod derived;
@@ -35,6 +35,7 @@ mod function_cache;
 mod job;
 mod machine_code;
 mod nesting;
+mod optimizer;
 pub(crate) mod process;
 pub(crate) mod program;
 mod program_cache;
@@ -46,7 +47,7 @@ mod unload;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -68,8 +69,9 @@ use self::footprint::Footprint;
 use self::function_cache::FunctionCache;
 use self::job::Job;
 use self::machine_code::MachineCode;
+use self::optimizer::Optimizations;
 use self::program_cache::{Delay, Entry, Namespace, ProgramCache};
-use self::store::{CodeDirectory, CodeStore, is_derived};
+use self::store::{CodeStore, is_derived};
 use self::unload::Unloader;
 use crate::compiler::binary::{code_size, has_gc_heap, has_line_numbers, lacks_start};
 use crate::compiler::engine::{Engines, Flavor, ProgramKey};
@@ -92,11 +94,6 @@ const QUICK_FROM: u64 = if cfg!(slow_cranelift) {
 } else {
     LARGE
 };
-/// The niceness of a compilation that no container is waiting for. It gets a tenth of a busy core.
-const BACKGROUND: i32 = 10;
-/// How long optimization is delayed so that waiting containers can start on quick code. Even
-/// low-priority threads slow them down, by contending for caches and the process's memory map.
-const HEAD_START: Duration = Duration::from_millis(250);
 /// How long creating a container waits for memory before it fails and the node retries.
 const MEMORY_WAIT: Duration = Duration::from_secs(30);
 /// How long a container waits for a slot before its status names the queue.
@@ -104,8 +101,6 @@ const QUEUE_REPORTED_AFTER: Duration = Duration::from_secs(2);
 /// After a step that needs at least this many bytes, it is worth returning the freed memory to the
 /// system.
 const TRIM_FROM: u64 = 32 << 20;
-/// How often an optimization that is waiting for memory checks that its program is still in use.
-const UNUSED_CHECK: Duration = Duration::from_mins(10);
 
 const READING_SLOTS: Resource = Resource::counted("reading slots");
 const SMALL_SLOTS: Resource = Resource::counted("compiler slots for small images");
@@ -120,6 +115,7 @@ pub(crate) struct Compiler {
     unloader: Arc<Unloader>,
     images: Arc<ImageStore>,
     derived: Binaries,
+    optimizations: Optimizations,
     engines: Arc<Engines>,
     memory: Arc<NodeMemory>,
     pub(crate) formats: Vec<Arc<dyn ApplicationFormat>>,
@@ -188,13 +184,15 @@ impl Compiler {
         let slots = options.compiler_slots();
         let is_inline = options.placement != Placement::Threads;
         let code_dir = dir.clone().or_else(|| options.code_cache.clone());
-        let store = Arc::new(CodeStore::new(dir, options.code_cache.as_deref()));
+        let shared_dir = options.code_cache.as_deref();
+        let store = Arc::new(CodeStore::new(dir, shared_dir, Arc::clone(&images)));
         Self {
             functions: FunctionCache::new(unloaded_dir.clone().filter(|_| !is_inline)),
             unloader: Arc::new(Unloader::new(unloaded_dir, Arc::clone(&store), options)),
             store,
             images,
             derived: Binaries::default(),
+            optimizations: Optimizations::default(),
             engines,
             memory: Arc::clone(&options.memory),
             formats: options.formats.clone(),
@@ -410,7 +408,7 @@ impl Compiler {
 
     /// Returns whether the code is stored in a state directory.
     pub(crate) fn has_directory(&self) -> bool {
-        self.store.directory().is_some()
+        self.store.own_path().is_some()
     }
 
     /// Waits until a step has both its memory and a slot. It never holds one while waiting for the
@@ -615,17 +613,12 @@ impl Compiler {
             let admission = self.admit(step(job.footprint.quick), &entry.delay).await?;
             let quick = async {
                 let program = self.run(admission, timed(Self::quick_program)).await?;
-                // A cache serves tests, which would only be slowed down by the optimization.
-                let has_cache = matches!(*self.store, CodeStore::Cache(_));
-                if cfg!(slow_cranelift) && has_cache && !is_large {
+                // A shared store serves tests, which the optimization would only slow down.
+                if cfg!(slow_cranelift) && self.store.is_shared() && !is_large {
                     return Ok(program);
                 }
-                let later = Arc::clone(self).optimize_later(
-                    Arc::downgrade(&program),
-                    Arc::clone(build.namespace),
-                    job.clone(),
-                );
-                coracle_os::task::spawn(later);
+                let namespace = Arc::clone(build.namespace);
+                coracle_os::task::spawn(self.optimize_later(&program, namespace));
                 Ok(program)
             };
             match self.unless_built(entry, quick).await {
@@ -640,59 +633,6 @@ impl Compiler {
             .await?;
         let optimized = self.run(admission, timed(Self::optimized_program));
         self.unless_built(entry, optimized).await
-    }
-
-    /// Replaces a program's quick code with optimized code. On failure, the quick code stays in
-    /// use.
-    async fn optimize_later(
-        self: Arc<Self>,
-        program: Weak<Program>,
-        namespace: Arc<Namespace>,
-        job: Job,
-    ) {
-        tokio::time::sleep(HEAD_START).await;
-        let digest = job.digest.clone();
-        let owner = &namespace.image;
-        if let Ok(Err(error)) = owner.run(self.replace_code(job, program, owner)).await {
-            tracing::warn!(
-                digest,
-                %error,
-                "cannot optimize an image; its pods keep the quick code"
-            );
-        }
-    }
-
-    async fn replace_code(
-        self: &Arc<Self>,
-        job: Job,
-        program: Weak<Program>,
-        owner: &Owner,
-    ) -> Result<(), CompileError> {
-        let step = Step {
-            queue: &self.background,
-            owner,
-            cost: job.cost,
-            memory: job.footprint.optimized,
-            delay: None,
-        };
-        let admission = loop {
-            if program.strong_count() == 0 {
-                return Ok(());
-            }
-            if let Ok(admitted) =
-                tokio::time::timeout(UNUSED_CHECK, self.admit_unobserved(step)).await
-            {
-                break admitted?;
-            }
-        };
-        let replace = move |this: &Self, supervisor: &Supervisor| {
-            let Some(program) = program.upgrade() else {
-                return Ok(());
-            };
-            this.switch_to_optimized(&program, BACKGROUND, supervisor)
-                .map(drop)
-        };
-        self.run(admission, replace).await
     }
 
     /// Compiles a program's final code, and gives it to the program's future instances.
@@ -780,6 +720,7 @@ impl Compiler {
         let stored = self
             .images
             .contents(digest)
+            .or_else(|error| self.optimizations.kept_contents(digest).ok_or(error))
             .map_err(|error| CompileError::ReadImage(wasmtime::Error::new(error)))?;
         let Some(program) = adapted(&self.formats, &stored) else {
             return Ok((stored, digest.to_owned()));
@@ -820,9 +761,10 @@ impl Compiler {
         let flavor = self.engines.quick(Metering::Off, job.calls)?;
         let compile = || self.machine_code(&flavor, job, 0, supervisor);
         // A state directory stores only optimized code.
-        let compiled = match *self.store {
-            CodeStore::Cache(_) => self.store.compile(&flavor, job, compile)?,
-            CodeStore::Directory(_) | CodeStore::None => compile()?.load(&flavor.engine)?,
+        let compiled = if self.store.is_shared() {
+            self.store.compile(&flavor, job, compile)?
+        } else {
+            compile()?.load(&flavor.engine)?
         };
         Program::new(job, &flavor, &compiled)
     }
@@ -842,19 +784,22 @@ impl Compiler {
         supervisor: &Supervisor,
     ) -> Result<Compiled, CompileError> {
         let compile = || self.machine_code(&job.flavor, job, niceness, supervisor);
-        let was_stored = self.images.has(&job.digest);
-        let compiled = self.store.compile(&job.flavor, job, compile);
-        // If the image was removed during the compilation, do not leave its code behind.
-        if was_stored && !self.images.has(&job.digest) {
-            self.store.remove(&job.digest);
-        }
-        compiled
+        self.store.compile(&job.flavor, job, compile)
     }
 
-    /// Returns the size of an image's stored code, in bytes.
+    /// Returns the size of an image's code in the state directory, in bytes.
     pub(crate) fn size(&self, digest: &str) -> u64 {
-        let directory = self.store.directory();
-        directory.map_or(0, |directory| directory.size(digest))
+        self.store.size(digest)
+    }
+
+    /// The same for all the code that has outlived its image.
+    pub(crate) fn orphaned_code_size(&self) -> u64 {
+        self.store.orphans_size()
+    }
+
+    /// Removes that code, and returns its size in bytes.
+    pub(crate) fn remove_orphaned_code(&self) -> u64 {
+        self.store.remove_orphans()
     }
 
     /// Returns an image's details, or `None` if there is no image with this name.
@@ -863,7 +808,7 @@ impl Compiler {
         name: &str,
     ) -> Result<Option<ImageDetails>, coracle_images::Error> {
         let offered = self.interfaces().offered();
-        let compiled = self.store.directory().map(|it| it.path.as_path());
+        let compiled = self.store.own_path();
         let found = self.images.inspect(name, compiled, |binary| {
             offers::missing(
                 adapted(&self.formats, binary).as_deref().unwrap_or(binary),
@@ -876,29 +821,39 @@ impl Compiler {
         }))
     }
 
-    /// Removes the code of images that left the store without notice, because a newer pull replaced
-    /// them or the node was down.
+    /// Forgets the programs of images that left the store without notice, because a newer pull
+    /// replaced them.
     pub(crate) fn forget_orphans(&self) {
-        let stored = self.store.directory().map(CodeDirectory::scan);
         let cached = self.program_cache.lock().digests();
-        for digest in stored.iter().flatten().chain(&cached) {
-            self.forget_if_orphan(digest);
-        }
-    }
-
-    /// Removes the code for a digest, unless an image still has it.
-    pub(crate) fn forget_if_orphan(&self, digest: &str) {
-        if !is_derived(digest) && !self.images.knows(digest) {
+        for digest in cached.iter().filter(|digest| self.is_orphan(digest)) {
             self.forget(digest);
         }
+        self.store.refresh();
     }
 
-    /// Removes an image's compiled code. Running guests keep theirs, and the next container
+    /// Forgets the programs with a digest, unless an image still has it. Their code stays in the
+    /// store for as long as it has room.
+    pub(crate) fn forget_if_orphan(&self, digest: &str) {
+        if self.is_orphan(digest) {
+            self.forget(digest);
+            self.store.trim();
+        }
+    }
+
+    /// Frees the disk space of an image's code. Running guests keep theirs, and the next container
     /// compiles the image again.
-    pub(crate) fn forget(&self, digest: &str) {
+    pub(crate) fn remove_code(&self, digest: &str) {
+        self.forget(digest);
+        self.store.remove(digest);
+    }
+
+    fn is_orphan(&self, digest: &str) -> bool {
+        !is_derived(digest) && !self.images.knows(digest) && !self.optimizations.keeps(digest)
+    }
+
+    fn forget(&self, digest: &str) {
         self.engines.release_large_pools();
         self.program_cache.lock().forget(digest);
-        self.store.remove(digest);
     }
 }
 

@@ -316,7 +316,7 @@ impl WasmRuntime {
         })
     }
 
-    /// Runs a change to the image with this name. It then deletes the previous image's code, unless
+    /// Runs a change to the image with this name. It then forgets the previous image's program, unless
     /// the store still has its digest, and reports any change in the imports.
     fn change_image<T>(&self, name: &str, change: impl FnOnce(&ImageStore) -> T) -> T {
         let images = self.images();
@@ -390,8 +390,12 @@ impl WasmRuntime {
     }
 
     /// Removes an image from the store, and returns whether it was there. Running containers are
-    /// not affected.
+    /// not affected, and the image's machine code stays for as long as there is room for it.
     pub fn remove(&self, name: &str) -> Result<bool, coracle_images::Error> {
+        let canonical = canonical_image_name(name).ok();
+        if let Some(image) = canonical.and_then(|name| self.images().find(&name)) {
+            self.shared.compiler.keep_optimizing(&image);
+        }
         self.change_image(name, |images| images.remove(name))
     }
 

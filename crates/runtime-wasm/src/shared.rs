@@ -35,6 +35,10 @@ use crate::network::Network;
 use crate::observe::core_dump::CoreDumps;
 use crate::observe::symbolizer::Symbolizer;
 
+/// The ID under which the node's garbage collection sees all code that has outlived its image. No
+/// image can have this name.
+const ORPHANED_CODE: &str = "the code of removed images";
+
 /// The parts that outlive any one pod.
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -156,8 +160,8 @@ impl Shared {
         })
     }
 
-    /// Returns the disk usage and the images that can be removed. It first deletes the compiled
-    /// code of images that are gone.
+    /// Returns the disk usage and the images that can be removed. The code that has outlived its
+    /// images counts as one more image.
     pub(crate) fn stored(&self) -> (DiskUsage, Vec<StoredImage>) {
         self.compiler.forget_orphans();
         let mut images: BTreeMap<String, u64> = BTreeMap::new();
@@ -171,6 +175,8 @@ impl Shared {
             let size = fetched + self.compiler.size(&image.digest);
             images.extend((size > 0).then(|| (image.id(&name), size)));
         }
+        let orphaned = self.compiler.orphaned_code_size();
+        images.extend((orphaned > 0).then(|| (ORPHANED_CODE.to_owned(), orphaned)));
         let images = images
             .into_iter()
             .map(|(id, size)| StoredImage { id, size })
@@ -186,13 +192,16 @@ impl Shared {
     /// Removes all names of a pulled image, and its compiled code once no name refers to it. For an
     /// imported image, only the code is removed. Returns the bytes freed.
     pub(crate) fn remove_image(&self, id: &str) -> Result<u64, RemoveImageError> {
+        if id == ORPHANED_CODE {
+            return Ok(self.compiler.remove_orphaned_code());
+        }
         let names = self.images.with_id(id);
         let Some((_, image)) = names.first() else {
             return Err(RemoveImageError::NotFound(id.to_owned()));
         };
         let code = self.compiler.size(&image.digest);
         if image.manifest.is_none() {
-            self.compiler.forget(&image.digest);
+            self.compiler.remove_code(&image.digest);
             return Ok(code);
         }
         let freed = image.stored_size() + code;
@@ -203,7 +212,7 @@ impl Shared {
         if self.images.has(&digest) {
             return Ok(0);
         }
-        self.compiler.forget(&digest);
+        self.compiler.remove_code(&digest);
         Ok(freed)
     }
 

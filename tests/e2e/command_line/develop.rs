@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::os::unix::fs::DirEntryExt as _;
 use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,6 +20,7 @@ tests! {
     fuel_and_memory_each_stop_the_runaway_example: [],
     a_job_says_how_much_of_its_output_is_missing: [],
     a_job_runs_even_if_another_run_removes_its_image: [Kubectl],
+    a_job_is_compiled_and_optimized_once_although_each_run_removes_its_image: [],
     dev_serves_each_build_and_keeps_the_last_one_that_worked: [],
     dev_takes_back_a_crashing_version_even_if_the_next_build_fails: [],
     a_version_that_panics_after_bind_does_not_replace_the_working_one: [WasmTargets],
@@ -232,6 +234,35 @@ fn a_job_runs_even_if_another_run_removes_its_image() {
     let ran = running.wait_with_output().expect("it can be waited for");
     assert!(ran.status.success(), "{ran:?}");
     assert_eq!(ran.stdout, b"done");
+}
+
+fn a_job_is_compiled_and_optimized_once_although_each_run_removes_its_image() {
+    let mut cluster = Cluster::up();
+    // A large program starts on quick code, and its pod reports any compilation in an Event.
+    let filler = "f64.const 0 drop ".repeat(60_000);
+    let large = format!(r#"(module (func (export "_start") return {filler}))"#);
+    cluster.write("task.wat", &large);
+    coracle(&cluster, "run task.wat --job").ok();
+    assert!(!coracle(&cluster, "image list").ok().contains("task"));
+
+    // A data directory gets only optimized code.
+    let store = cluster.data_dir().join("wasm/compiled");
+    let files = || -> Vec<_> {
+        let entries = fs::read_dir(&store).expect("it exists").flatten();
+        let finished = entries.filter(|it| !it.path().to_string_lossy().contains("unfinished"));
+        finished.map(|file| file.ino()).collect()
+    };
+    let optimized = eventually("the optimized code is stored", || match files() {
+        none if none.is_empty() => Err("there is none"),
+        some => Ok(some),
+    });
+
+    cluster.signal("INT");
+    cluster.start(&[]);
+    let compilations = cluster.events("reason=Compiling");
+    coracle(&cluster, "run task.wat --job").ok();
+    assert_eq!(cluster.events("reason=Compiling"), compilations);
+    assert_eq!(files(), optimized);
 }
 
 /// A running `coracle dev`, which is killed on drop.

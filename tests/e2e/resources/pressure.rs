@@ -296,10 +296,6 @@ fn a_changed_file_that_is_run_again_leaves_only_the_last_revisions() {
         |sets| items(&sets["items"]).count() <= 3,
     );
     run(5);
-    let files = |directory: &str| {
-        std::fs::read_dir(cluster.data_dir().join("wasm").join(directory))
-            .unwrap()
-            .count()
-    };
-    assert_eq!((files("images/blobs"), files("compiled")), (3, 3));
+    let blobs = std::fs::read_dir(cluster.data_dir().join("wasm/images/blobs"));
+    assert_eq!(blobs.unwrap().count(), 3);
 }

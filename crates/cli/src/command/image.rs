@@ -131,7 +131,7 @@ pub(super) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> 
     Ok(connection.call(ListImages, &(), &()).await?.images)
 }
 
-/// Removes an image and its compiled code from all nodes.
+/// Removes an image from all nodes.
 async fn remove(connection: &Connection, name: &str) -> Result<()> {
     connection.call(RemoveImage, &named(name), &()).await?;
     Ok(())

@@ -33,8 +33,9 @@ impl ClusterBuilder {
     /// there instead.
     ///
     /// For tests and benches built by cargo, the default is `coracle-code` in the profile's
-    /// directory, such as `target/debug`. Other programs have no default. The directory holds at
-    /// most 256 files and 1 GiB, and can be shared between processes.
+    /// directory, such as `target/debug`. Other programs have no default. Besides the code of a
+    /// node's own images, the directory holds at most 256 files and 1 GiB. It can be shared between
+    /// processes.
     ///
     /// The directory must be owned by the current user and have mode 700. Otherwise, the cluster
     /// logs a warning and compiles without the cache.

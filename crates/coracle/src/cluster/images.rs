@@ -87,7 +87,7 @@ impl Cluster {
         Ok(records.into_iter().map(summary).collect())
     }
 
-    /// Removes an image and its compiled code from all nodes, as `coracle image remove` does. Other
+    /// Removes an image from all nodes, as `coracle image remove` does. Other
     /// machines follow shortly, or when they are back.
     ///
     /// This does not check whether the image is in use: a pod that still needs it cannot start

@@ -22,8 +22,9 @@ use crate::compiler::function_cache::Functions;
 use crate::compiler::nesting;
 use crate::cpu::priority;
 
-/// The suffix of the runtime's own files of machine code.
-pub(super) const SUFFIX: &str = ".cwasm";
+/// The suffix of the runtime's files of machine code. It is not wasmtime's `.cwasm`, because the
+/// store removes such files from a directory that the user may have chosen.
+pub(super) const SUFFIX: &str = ".coracle-code";
 /// What the ciphertext of machine code is bound to.
 const PURPOSE: &str = "machine code";
 /// A compilation gets one more thread for every this many bytes of image.
@@ -142,7 +143,7 @@ pub(super) fn load_file(
 ) -> Result<Compiled, CompileError> {
     // Windows cannot replace or remove a mapped file, so copy the code instead.
     if cfg!(windows) || sealer.is_some() {
-        return copy_file(engine, path, sealer);
+        return load_copy(engine, fs::read(path), sealer);
     }
     let checked = fs::File::open(path).and_then(|file| {
         let length = file.metadata()?.len();
@@ -152,16 +153,16 @@ pub(super) fn load_file(
         return Err(CompileError::CorruptCode);
     }
     // A file on a `noexec` mount cannot be mapped as code.
-    deserialize(engine, Source::File(path)).or_else(|_| copy_file(engine, path, sealer))
+    deserialize(engine, Source::File(path)).or_else(|_| load_copy(engine, fs::read(path), sealer))
 }
 
-fn copy_file(
+/// Like [`load_file`], for the result of reading such a file.
+pub(super) fn load_copy(
     engine: &Engine,
-    path: &Path,
+    stored: io::Result<Vec<u8>>,
     sealer: Option<&Sealer>,
 ) -> Result<Compiled, CompileError> {
-    let stored = fs::read(path).map_err(CompileError::ReadCode)?;
-    let code = MachineCode::from_stored(stored, sealer);
+    let code = MachineCode::from_stored(stored.map_err(CompileError::ReadCode)?, sealer);
     code.ok_or(CompileError::CorruptCode)?.load(engine)
 }
 

@@ -1,24 +1,36 @@
-//! Stores machine code between runs, so that an image is compiled only once.
+//! Stores machine code by the digest of its program, so that a program is compiled only once.
+//!
+//! Programs come back: `coracle run --job` imports one for each run, and each test starts with an
+//! empty cluster. So code outlives its image. The store keeps the code of all the runtime's images,
+//! and of other programs the most recently used code, up to a limit.
 //!
 //! Nothing is synced. A file that a power failure has damaged fails its checksum, and the image is
 //! then compiled again.
 
+mod directory;
+
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::fs;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use coracle_base::Collect as _;
-use coracle_disk::{Sealer, directories};
-use parking_lot::Mutex;
+use coracle_base::OrderBy as _;
+use coracle_disk::Sealer;
+use coracle_images::ImageStore;
 
-use super::cache::CodeCache;
+use self::directory::{Directory, StoredFile};
 use super::compiled::Compiled;
 use super::engine::Flavor;
 use super::error::CompileError;
 use super::job::Job;
-use super::machine_code::{self, MachineCode, SUFFIX};
+use super::machine_code::{self, MachineCode};
 
+/// The limits on orphans, which are the files of programs that the runtime has no image of. They
+/// hold the code of about ten Python programs.
+const ORPHAN_FILES_MAX: usize = 256;
+const ORPHAN_BYTES_MAX: u64 = 1 << 30;
+/// Ends the key of encrypted code.
+const SEALED: &str = "-sealed";
 /// Marks the digest of a program whose code must not be stored (`derived.rs`).
 pub(super) const DERIVED_PREFIX: &str = "derived-";
 
@@ -26,48 +38,55 @@ pub(super) fn is_derived(digest: &str) -> bool {
     digest.starts_with(DERIVED_PREFIX)
 }
 
-/// Where a runtime keeps machine code.
+/// A runtime's machine code on disk.
 ///
 /// A program is identified by its image's digest, plus a suffix if an application format converted
 /// it.
 #[derive(Debug)]
-pub(super) enum CodeStore {
-    /// In the runtime's own state directory. The code is deleted along with its image.
-    Directory(CodeDirectory),
-    /// In a cache that runtimes without a state directory share.
-    Cache(CodeCache),
-    /// Only in memory.
-    None,
+pub(super) struct CodeStore {
+    /// Without a directory, nothing is stored.
+    directory: Option<Directory>,
+    images: Arc<ImageStore>,
+    orphan_files_max: usize,
+    orphan_bytes_max: u64,
 }
 
 impl CodeStore {
-    /// Prefers the state directory to the cache. If the cache is unusable, this logs a warning and
-    /// stores nothing.
-    pub(super) fn new(dir: Option<PathBuf>, cache: Option<&Path>) -> Self {
-        match (dir, cache) {
-            (Some(dir), _) => Self::Directory(CodeDirectory::open(dir)),
-            (None, Some(path)) => match CodeCache::open(path) {
-                Ok(cache) => Self::Cache(cache),
-                Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "cannot use the cache of compiled code");
-                    Self::None
-                }
-            },
-            (None, None) => Self::None,
+    /// Prefers the runtime's own directory to the shared one. If that is unusable, this logs a
+    /// warning and stores nothing.
+    pub(super) fn new(
+        own: Option<PathBuf>,
+        shared: Option<&Path>,
+        images: Arc<ImageStore>,
+    ) -> Self {
+        let open_shared = |path: &Path| {
+            let opened = Directory::shared(path).inspect_err(|error| {
+                tracing::warn!(path = %path.display(), %error, "cannot use the cache of compiled code");
+            });
+            opened.ok()
+        };
+        Self {
+            directory: own.map(Directory::own).or_else(|| open_shared(shared?)),
+            images,
+            orphan_files_max: ORPHAN_FILES_MAX,
+            orphan_bytes_max: ORPHAN_BYTES_MAX,
         }
     }
 
-    /// The state directory, if the code is kept there.
-    pub(super) fn directory(&self) -> Option<&CodeDirectory> {
-        match self {
-            Self::Directory(directory) => Some(directory),
-            Self::Cache(_) | Self::None => None,
-        }
+    /// Returns the store's directory, if it is in the runtime's state directory.
+    pub(super) fn own_path(&self) -> Option<&Path> {
+        self.directory.as_ref()?.trusted_path()
+    }
+
+    /// Returns whether other runtimes use the store too, as the clusters of tests do.
+    pub(super) fn is_shared(&self) -> bool {
+        matches!(self.directory, Some(Directory::Shared(_)))
     }
 
     /// Returns where the state directory has a program's code, if it has any.
-    pub(super) fn path(&self, flavor: &Flavor, program: &str) -> Option<PathBuf> {
-        Some(self.directory()?.file(&key(flavor, program)))
+    pub(super) fn path(&self, flavor: &Flavor, job: &Job) -> Option<PathBuf> {
+        let key = key(flavor, &job.key, job.sealer.as_ref());
+        self.directory.as_ref()?.path_of(&key)
     }
 
     /// Loads a program's code for an engine. Returns `None` if it has to be compiled.
@@ -77,32 +96,24 @@ impl CodeStore {
         program: &str,
         sealer: Option<&Sealer>,
     ) -> Option<Compiled> {
-        if is_derived(program) {
+        let directory = self.directory_for(program)?;
+        let key = key(flavor, program, sealer);
+        if !directory.touch(&key) {
             return None;
         }
-        let key = key(flavor, program);
-        match self {
-            Self::Directory(directory) => {
-                let path = directory.file(&key);
-                if !path.exists() {
-                    return None;
-                }
-                machine_code::load_file(&flavor.engine, &path, sealer)
-                    .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "cannot load compiled code"))
-                    .ok()
-            }
-            // wasmtime maps a component only by its path, but the cache trusts only its open
-            // handle. So this code is copied into memory.
-            Self::Cache(cache) => MachineCode::from_stored(cache.read(&key)?, sealer)?
-                .load(&flavor.engine)
-                .ok(),
-            Self::None => None,
-        }
+        // wasmtime maps a component only by its path. Without a trusted one, the code is copied.
+        let loaded = match directory.path_of(&key) {
+            Some(path) => machine_code::load_file(&flavor.engine, &path, sealer),
+            None => machine_code::load_copy(&flavor.engine, directory.read(&key), sealer),
+        };
+        loaded
+            .inspect_err(|error| tracing::warn!(program, %error, "cannot load compiled code"))
+            .ok()
     }
 
     /// Compiles a program, stores the code and loads it. A failure to store it is only logged.
     ///
-    /// Callers that share a cache wait for a single compilation, even across processes.
+    /// Callers that share a directory wait for a single compilation, even across processes.
     pub(super) fn compile(
         &self,
         flavor: &Flavor,
@@ -111,130 +122,195 @@ impl CodeStore {
     ) -> Result<Compiled, CompileError> {
         let program = job.key.as_str();
         let sealer = job.sealer.as_ref();
-        if is_derived(program) {
+        let Some(directory) = self.directory_for(program) else {
             return compile()?.load(&flavor.engine);
-        }
-        let key = key(flavor, program);
-        match self {
-            Self::Directory(directory) => {
-                let code = compile()?;
-                directory.write(key, &code.to_stored(sealer));
-                // The mapped file takes less memory than a copy of the code.
-                self.load(flavor, program, sealer)
-                    .map_or_else(|| code.load(&flavor.engine), Ok)
-            }
-            Self::Cache(cache) => {
-                let _lock = cache.lock(&key);
-                // Another caller may have compiled the program while this one waited for the lock.
-                if let Some(compiled) = self.load(flavor, program, sealer) {
-                    return Ok(compiled);
-                }
-                let code = compile()?;
-                if let Err(error) = cache.write(&key, &code.to_stored(sealer)) {
-                    tracing::warn!(program, %error, "cannot store compiled code in the cache");
-                }
-                code.load(&flavor.engine)
-            }
-            Self::None => compile()?.load(&flavor.engine),
-        }
-    }
-
-    /// Removes an image's code from the state directory. A cache keeps it for other runtimes.
-    pub(super) fn remove(&self, digest: &str) {
-        if let Some(directory) = self.directory() {
-            directory.remove(digest);
-        }
-    }
-}
-
-/// The machine code in the state directory.
-#[derive(Debug)]
-pub(super) struct CodeDirectory {
-    pub(super) path: PathBuf,
-    /// The size of each file by its key, so that finding an image's files needs no listing.
-    sizes: Mutex<BTreeMap<String, u64>>,
-}
-
-impl CodeDirectory {
-    fn open(path: PathBuf) -> Self {
-        let directory = Self {
-            path,
-            sizes: Mutex::default(),
         };
-        for entry in directory.entries() {
-            // A killed process may have left an unfinished file.
-            if !entry.file_name().to_string_lossy().ends_with(SUFFIX) {
-                let _ = fs::remove_file(entry.path());
-            }
+        let key = key(flavor, program, sealer);
+        let _lock = directory.lock(&key);
+        // Another caller may have compiled the program while this one waited.
+        if let Some(compiled) = self.load(flavor, program, sealer) {
+            return Ok(compiled);
         }
-        directory.scan();
-        directory
-    }
-
-    /// Lists the directory again, and returns the digests of the images that have code there.
-    pub(super) fn scan(&self) -> Vec<String> {
-        let key_and_size = |entry: fs::DirEntry| {
-            let name = entry.file_name();
-            let key = name.to_str()?.strip_suffix(SUFFIX)?;
-            Some((key.to_owned(), entry.metadata().ok()?.len()))
-        };
-        let mut sizes = self.sizes.lock();
-        *sizes = self.entries().filter_map(key_and_size).collect_map();
-        let digest = |key: &String| Some(format!("sha256:{}", key.split_once('-')?.0));
-        sizes.keys().filter_map(digest).collect()
-    }
-
-    /// Returns the size of an image's code for all engines, in bytes.
-    pub(super) fn size(&self, digest: &str) -> u64 {
-        self.sizes
-            .lock()
-            .range(keys_of(digest))
-            .map(|(_, size)| size)
-            .sum()
-    }
-
-    fn remove(&self, digest: &str) {
-        let mut sizes = self.sizes.lock();
-        for (key, _) in sizes.extract_if(keys_of(digest), |_, _| true) {
-            let _ = fs::remove_file(self.file(&key));
+        let code = compile()?;
+        if let Err(error) = directory.write(&key, &code.to_stored(sealer)) {
+            tracing::warn!(program, %error, "cannot store compiled code");
+            return code.load(&flavor.engine);
         }
+        self.trim();
+        // A mapped file takes less memory than a copy of the code.
+        let mapped = self
+            .own_path()
+            .and_then(|_| self.load(flavor, program, sealer));
+        mapped.map_or_else(|| code.load(&flavor.engine), Ok)
     }
 
-    fn write(&self, key: String, code: &[u8]) {
-        let path = self.file(&key);
-        // Someone may have deleted the directory to free disk space.
-        let written = directories::create_private_dir(&self.path)
-            .and_then(|()| directories::replace(&path, code, 0o600));
-        if let Err(error) = written {
-            tracing::warn!(path = %path.display(), %error, "cannot store compiled code");
+    /// Removes the least recently used orphans, until the others are within the limits.
+    pub(super) fn trim(&self) {
+        let Some(directory) = &self.directory else {
             return;
+        };
+        let mut orphans = self.orphans(directory);
+        orphans.order_by_key(|file| Reverse(file.used_at));
+        let mut files = 0;
+        let mut bytes = 0;
+        for file in orphans {
+            // Secrets end with their image. In a shared directory, another runtime may have it.
+            let is_secret = file.key.ends_with(SEALED) && !self.is_shared();
+            if is_secret || file.size > self.orphan_bytes_max {
+                directory.remove(&file.key);
+                continue;
+            }
+            files += 1;
+            bytes += file.size;
+            if files > self.orphan_files_max || bytes > self.orphan_bytes_max {
+                directory.remove(&file.key);
+            }
         }
-        self.sizes.lock().insert(key, code.len() as u64);
     }
 
-    fn file(&self, key: &str) -> PathBuf {
-        self.path.join(format!("{key}{SUFFIX}"))
+    /// Notices the files and the images that were deleted behind the runtime's back.
+    pub(super) fn refresh(&self) {
+        if let Some(directory) = self.own_directory() {
+            directory.measure();
+            self.trim();
+        }
     }
 
-    fn entries(&self) -> impl Iterator<Item = fs::DirEntry> {
-        fs::read_dir(&self.path).into_iter().flatten().flatten()
+    /// Returns the bytes that [`Self::remove`] would free.
+    pub(super) fn size(&self, digest: &str) -> u64 {
+        self.own_sizes(digest).values().sum()
+    }
+
+    /// Removes an image's code for all engines from the state directory.
+    pub(super) fn remove(&self, digest: &str) {
+        if let Some(directory) = self.own_directory() {
+            for key in self.own_sizes(digest).keys() {
+                directory.remove(key);
+            }
+        }
+    }
+
+    /// Returns the bytes that [`Self::remove_orphans`] would free.
+    pub(super) fn orphans_size(&self) -> u64 {
+        let orphans = self.own_directory().map(|it| self.orphans(it));
+        orphans.iter().flatten().map(|file| file.size).sum()
+    }
+
+    /// Removes all orphans from the state directory, and returns their size in bytes.
+    pub(super) fn remove_orphans(&self) -> u64 {
+        let Some(directory) = self.own_directory() else {
+            return 0;
+        };
+        let orphans = self.orphans(directory);
+        for file in &orphans {
+            directory.remove(&file.key);
+        }
+        orphans.iter().map(|file| file.size).sum()
+    }
+
+    fn orphans(&self, directory: &Directory) -> Vec<StoredFile> {
+        directory.list(&|key| {
+            let hex = key.split('-').next().unwrap_or(key);
+            !self.images.knows(&format!("sha256:{hex}"))
+        })
+    }
+
+    fn own_sizes(&self, digest: &str) -> BTreeMap<String, u64> {
+        let hex = digest.trim_start_matches("sha256:");
+        // In ASCII, the dot follows the hyphen.
+        let keys = format!("{hex}-")..format!("{hex}.");
+        let sizes = self.directory.as_ref().map(|it| it.own_sizes(keys));
+        sizes.unwrap_or_default()
+    }
+
+    /// A node reports and frees only the space of its own disk. Under virtual time, a run would
+    /// otherwise depend on what other runs have stored.
+    fn own_directory(&self) -> Option<&Directory> {
+        self.directory.as_ref().filter(|_| !self.is_shared())
+    }
+
+    fn directory_for(&self, program: &str) -> Option<&Directory> {
+        self.directory.as_ref().filter(|_| !is_derived(program))
     }
 }
 
 /// Returns the key of a program's code for an engine.
 ///
-/// wasmtime would load code from another patch release, which may lack a compiler fix. However, its
-/// compatibility hash covers the full version, so such code gets a different key.
-fn key(flavor: &Flavor, program: &str) -> String {
+/// The engine's compatibility hash covers the CPU's features and the compiler's settings. It also
+/// covers wasmtime's full version, which matters because wasmtime would load code from another
+/// patch release, and that may lack a compiler fix.
+fn key(flavor: &Flavor, program: &str, sealer: Option<&Sealer>) -> String {
     format!(
-        "{}-{}",
+        "{}-{}{}",
         program.trim_start_matches("sha256:"),
-        flavor.compatibility
+        flavor.compatibility,
+        sealer.map_or("", |_| SEALED)
     )
 }
 
-/// Returns the range of all keys of an image. In ASCII, the dot follows the hyphen.
-fn keys_of(digest: &str) -> Range<String> {
-    let hex = digest.trim_start_matches("sha256:");
-    format!("{hex}-")..format!("{hex}.")
+#[cfg(all(test, unix))]
+mod tests {
+    use std::fs;
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+    use crate::compiler::machine_code::SUFFIX;
+
+    /// Returns an empty store of each kind, with its directory.
+    fn stores(place: &Path) -> [(CodeStore, PathBuf); 2] {
+        let images = Arc::new(ImageStore::open(None, None).unwrap());
+        let [own, shared] = ["own", "shared"].map(|name| place.join(name));
+        [
+            (
+                CodeStore::new(Some(own.clone()), None, Arc::clone(&images)),
+                own,
+            ),
+            (CodeStore::new(None, Some(&shared), images), shared),
+        ]
+    }
+
+    #[test]
+    fn the_least_recently_used_orphan_goes_first_and_the_code_of_an_image_stays() {
+        for (files_max, bytes_max) in [(2, 100), (100, 8)] {
+            let place = tempfile::tempdir().unwrap();
+            for (mut store, path) in stores(place.path()) {
+                store.orphan_files_max = files_max;
+                store.orphan_bytes_max = bytes_max;
+                let image = store.images.import("app", b"(module)").unwrap();
+                let held = format!("{}-engine", image.digest.trim_start_matches("sha256:"));
+                let directory = store.directory.as_ref().unwrap();
+                for (age, key) in [(30, &*held), (20, "used"), (10, "unused"), (5, "new")] {
+                    directory.write(key, b"code").unwrap();
+                    let file = fs::File::open(path.join(format!("{key}{SUFFIX}"))).unwrap();
+                    file.set_modified(SystemTime::now() - Duration::from_secs(age))
+                        .unwrap();
+                }
+                assert!(directory.touch("used"));
+                directory.write("huge", &[0; 101]).unwrap();
+                fs::write(path.join("notes"), "mine").unwrap();
+
+                store.trim();
+                let keys = [&*held, "used", "unused", "new", "huge"];
+                let is_stored = keys.map(|key| directory.touch(key));
+                assert_eq!(is_stored, [true, true, false, true, false]);
+                assert!(path.join("notes").exists());
+            }
+        }
+    }
+
+    #[test]
+    fn a_runtime_removes_secrets_and_frees_space_only_in_its_own_directory() {
+        let place = tempfile::tempdir().unwrap();
+        for (store, _) in stores(place.path()) {
+            let directory = store.directory.as_ref().unwrap();
+            directory.write("a-engine", b"code").unwrap();
+            directory.write("b-engine-sealed", b"code").unwrap();
+            store.trim();
+            assert_eq!(directory.touch("b-engine-sealed"), store.is_shared());
+            let own_bytes = if store.is_shared() { 0 } else { 4 };
+            assert_eq!(store.orphans_size(), own_bytes);
+            assert_eq!(store.remove_orphans(), own_bytes);
+            assert_eq!(directory.touch("a-engine"), store.is_shared());
+        }
+    }
 }

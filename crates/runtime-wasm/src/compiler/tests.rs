@@ -169,6 +169,43 @@ async fn a_large_image_starts_on_quick_code_and_switches_to_optimized_code() {
     assert!(is_optimized(&restarted, &program));
 }
 
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn only_the_optimization_of_the_last_program_of_run_outlives_its_image() {
+    let dir = tempfile::tempdir().unwrap();
+    let compiler = compiler(&dir);
+    let mut digests = Vec::new();
+    let mut optimizations = Vec::new();
+    for name in ["coracle.local/first:1", "coracle.local/last:1", "other:1"] {
+        let text = format!(r#"(module (data "{name}") (func (export "_start")))"#);
+        let image = compiler.images.import(name, text.as_bytes()).unwrap();
+        let read = compiler.read(
+            Engines::flavor,
+            image.digest.clone(),
+            Metering::Off,
+            owner(),
+        );
+        let program = compiler.quick_program(&read.unwrap().0, &Supervisor::default());
+        let program = program.unwrap();
+        let entry = compiler
+            .program_cache
+            .lock()
+            .entry(&image.digest, Metering::Off);
+        compiler.program_cache.lock().hold(&entry, &program);
+        optimizations
+            .push(compiler.optimize_later(&program, entry.namespace(&"shop".into(), name)));
+
+        compiler.keep_optimizing(&image);
+        assert!(compiler.images.remove(name).unwrap());
+        compiler.forget_if_orphan(&image.digest);
+        digests.push(image.digest);
+    }
+    futures_util::future::join_all(optimizations).await;
+    let is_stored: Vec<bool> = digests.iter().map(|it| compiler.size(it) > 0).collect();
+    assert_eq!(is_stored, [false, true, false]);
+    assert!(compiler.program_cache.lock().digests().is_empty());
+}
+
 #[tokio::test(start_paused = true)]
 async fn containers_of_an_image_time_out_together_waiting_for_memory_and_can_retry() {
     let dir = tempfile::tempdir().unwrap();
@@ -212,9 +249,7 @@ async fn a_program_keeps_its_quick_code_on_a_machine_too_small_to_optimize_it() 
     compiler
         .memory
         .follow_machine(job.footprint.optimized, job.footprint.optimized, 0);
-    Arc::clone(&compiler)
-        .optimize_later(Arc::downgrade(&program), namespace(), job)
-        .await;
+    compiler.optimize_later(&program, namespace()).await;
     assert!(!is_optimized(&compiler, &program));
 }
 
@@ -317,7 +352,7 @@ async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
             .await
             .unwrap();
         // Other runtimes may still have the image.
-        compiler.forget(&large.digest);
+        compiler.remove_code(&large.digest);
         was_slow.get()
     };
     assert_eq!([compiles().await, compiles().await], [true, false]);
@@ -404,9 +439,7 @@ async fn optimizing_frees_the_quick_code_and_leaves_only_a_mapped_file() {
         .quick_program(&job, &Supervisor::default())
         .unwrap();
     let quick = Arc::downgrade(&program.code());
-    Arc::clone(&compiler)
-        .optimize_later(Arc::downgrade(&program), namespace(), job)
-        .await;
+    compiler.optimize_later(&program, namespace()).await;
     assert!(is_optimized(&compiler, &program) && quick.upgrade().is_none());
     let mapped = std::fs::read_to_string("/proc/self/maps").unwrap();
     assert!(

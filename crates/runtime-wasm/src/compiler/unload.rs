@@ -245,7 +245,7 @@ impl Unloader {
         let Ok(Linked::Library(pre)) = &code.linked else {
             return Err(io::Error::other("its latest code cannot be linked"));
         };
-        let stored = self.store.path(&code.flavor, &program.job.key);
+        let stored = self.store.path(&code.flavor, &program.job);
         SavedCode::new(
             dir,
             stored.as_deref(),

@@ -311,31 +311,21 @@ fn a_runtime_without_a_directory_leaves_none_behind() {
 }
 
 #[test]
-fn compiled_code_is_stored_and_reused() {
+fn compiled_code_outlives_its_image_and_the_runtime() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = WasmOptions::default();
     options.state_dir = Some(dir.path().to_owned());
-    assert_eq!(
-        World::with(options.clone())
-            .run(&prints("hello", 1, 7), |_| {})
-            .code,
-        7
-    );
-    let kept: Vec<_> = std::fs::read_dir(dir.path().join("compiled"))
-        .unwrap()
-        .collect();
-    assert_eq!(kept.len(), 1);
-    let world = World::with(options);
-    world.create(spec("guest")).unwrap();
-    world.start(&spec("guest").id).unwrap();
-    assert_eq!(world.exit(&spec("guest").id).code, 7);
+    let program = prints("hello", 1, 7);
+    let world = World::with(options.clone());
+    assert_eq!(world.run(&program, |_| {}).code, 7);
     assert!(world.runtime.remove("guest").unwrap());
-    assert_eq!(
-        std::fs::read_dir(dir.path().join("compiled"))
-            .unwrap()
-            .count(),
-        0
-    );
+    world.end();
+
+    options.compiler = Some(coracle_runtime_wasm::ChildCompiler::from_command(
+        "no-such-compiler".into(),
+        String::new(),
+    ));
+    assert_eq!(World::with(options).run(&program, |_| {}).code, 7);
 }
 
 #[test]

@@ -90,26 +90,32 @@ fn pulled_images_can_be_removed_and_imported_ones_are_not_listed() {
 }
 
 #[test]
-fn compiled_code_goes_with_a_replaced_image_and_without_any_image() {
+fn the_code_of_replaced_images_stays_until_the_node_needs_the_space() {
     let state = tempfile::tempdir().unwrap();
     let mut options = WasmOptions::default();
     options.state_dir = Some(state.path().to_owned());
     let world = World::with(options);
     let compiled = state.path().join("compiled");
-    for instance in 0..2 {
+    for instance in 0..3 {
         let module = format!(r#"(module (memory {instance}) (func (export "_start")))"#);
         world.run(&module, |spec| spec.id.instance = instance);
     }
-    assert_eq!(std::fs::read_dir(&compiled).unwrap().count(), 1);
-    std::fs::write(
-        compiled.join("0123-4567.cwasm"),
-        "of an image that was removed while the node was down",
-    )
-    .unwrap();
     world.send(RuntimeCommand::ListImages);
-    world.host.wait("Images", |event| {
-        matches!(event, RuntimeEvent::Images { .. }).then_some(())
+    let orphaned = world.host.wait("Images", |event| match event {
+        RuntimeEvent::Images { images, .. } => {
+            let mut images = images.iter();
+            images.find(|it| it.id.contains("removed images")).cloned()
+        }
+        _ => None,
     });
+    assert_eq!(std::fs::read_dir(&compiled).unwrap().count(), 3);
+
+    world.send(RuntimeCommand::RemoveImage(orphaned.id));
+    let freed = world.host.wait("ImageRemoved", |event| match event {
+        RuntimeEvent::ImageRemoved { result, .. } => Some(result.clone()),
+        _ => None,
+    });
+    assert_eq!(freed.unwrap(), orphaned.size);
     assert_eq!(std::fs::read_dir(&compiled).unwrap().count(), 1);
 }
 

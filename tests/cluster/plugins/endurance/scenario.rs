@@ -55,6 +55,8 @@ const LOG_TAIL_BYTES_MAX: u64 = 16 << 20;
 const MEMORY_SLACK: u64 = 32 << 20;
 const FILE_BYTES_SLACK: u64 = 64 << 10;
 const FILES_SLACK: usize = 8;
+/// The machine code of this many removed images may stay.
+const ORPHANED_CODE_FILES_MAX: usize = 256;
 const DESCRIPTORS_SLACK: usize = 8;
 
 /// What the last check allows for.
@@ -340,6 +342,8 @@ struct Usage {
     descriptors: usize,
     /// The size of Raft's log and snapshots.
     raft_bytes: u64,
+    /// The number of files in the store of machine code.
+    code_files: usize,
     /// The number and size of all other files. Directories count toward the number.
     files: usize,
     file_bytes: u64,
@@ -352,10 +356,12 @@ impl Usage {
         let kibibytes = line.unwrap().split_whitespace().nth(1).unwrap();
         let files = list(directory).into_iter();
         let (raft, others): (Vec<_>, Vec<_>) = files.partition(File::belongs_to_raft);
+        let (code, others): (Vec<_>, Vec<_>) = others.into_iter().partition(File::is_stored_code);
         Self {
             memory: kibibytes.parse::<u64>().unwrap() << 10,
             descriptors: fs::read_dir("/proc/self/fd").unwrap().count(),
             raft_bytes: raft.iter().map(|file| file.bytes).sum(),
+            code_files: code.len(),
             files: others.len(),
             file_bytes: others.iter().map(|file| file.bytes).sum(),
         }
@@ -367,6 +373,7 @@ impl Usage {
             memory: self.memory + history + MEMORY_SLACK,
             descriptors: self.descriptors + DESCRIPTORS_SLACK,
             raft_bytes: self.raft_bytes + history,
+            code_files: self.code_files + ORPHANED_CODE_FILES_MAX,
             files: self.files + FILES_SLACK,
             file_bytes: self.file_bytes + FILE_BYTES_SLACK,
         }
@@ -376,6 +383,7 @@ impl Usage {
         self.memory <= limit.memory
             && self.descriptors <= limit.descriptors
             && self.raft_bytes <= limit.raft_bytes
+            && self.code_files <= limit.code_files
             && self.files <= limit.files
             && self.file_bytes <= limit.file_bytes
     }
@@ -385,10 +393,12 @@ impl fmt::Display for Usage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} MiB of memory, {} descriptors, {} MiB of Raft's files, {} other files with {} KiB",
+            "{} MiB of memory, {} descriptors, {} MiB of Raft's files, {} files of code, \
+             {} other files with {} KiB",
             self.memory >> 20,
             self.descriptors,
             self.raft_bytes >> 20,
+            self.code_files,
             self.files,
             self.file_bytes >> 10,
         )
@@ -402,6 +412,12 @@ struct File {
 }
 
 impl File {
+    fn is_stored_code(&self) -> bool {
+        self.path
+            .parent()
+            .is_some_and(|it| it.ends_with("wasm/compiled"))
+    }
+
     fn belongs_to_raft(&self) -> bool {
         let mut names = self.path.iter();
         names.any(|name| name == "raft.log" || name == "snapshots")

@@ -10,8 +10,7 @@ use super::images::is_in;
 use super::workload::{CLAIM, Existing, MANAGED_BY, Manager, Workload};
 use crate::image_volumes::fill;
 
-/// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its
-/// compiled code.
+/// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image.
 const REVISION_HISTORY_LIMIT: u32 = 2;
 /// The size that a new claim requests without `--volume-size`.
 const VOLUME_SIZE: &str = "1Gi";
