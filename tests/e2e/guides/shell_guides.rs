@@ -16,6 +16,7 @@ use crate::harness::{
 use crate::tests;
 
 tests! {
+    the_first_tutorial_holds: [Namespaces, CurrentKubectl, Program("curl")],
     the_guide_to_three_laptops_holds: [Namespaces, Program("tc"), Program("curl"), WasmTargets, Members(3)],
     the_guide_from_source_to_a_service_holds: [Namespaces, Program("curl"), WasmTargets, Members(3)],
     the_three_laptops_of_the_readme_serve_the_example: [Namespaces, Program("curl"), Members(3)],
@@ -32,7 +33,7 @@ pub(super) const NAMES: [&str; 4] = ["desk", "laptop", "kitchen", "visitor"];
 /// The last machine is only a client.
 pub(super) const VISITOR: usize = 3;
 /// A reader repeats these commands until the cluster has done its work.
-const REPEATED: [&str; 11] = [
+const REPEATED: [&str; 13] = [
     DEV,
     "coracle image list",
     "coracle logs",
@@ -42,6 +43,8 @@ const REPEATED: [&str; 11] = [
     "grep -x",
     "coracle why",
     "curl http",
+    "kubectl get",
+    "kubectl logs",
     "api /api",
     "sed s/correct-horse",
 ];
@@ -255,6 +258,14 @@ pub(super) fn follow_on(machines: &Machines, guide: &str) {
                 .map_or(token, str::to_owned);
         }
     }
+}
+
+fn the_first_tutorial_holds() {
+    follow(
+        &Machines::new(),
+        include_str!("../../../docs/guides/first-application.md"),
+        &[],
+    );
 }
 
 fn the_guide_to_three_laptops_holds() {
