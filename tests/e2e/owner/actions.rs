@@ -268,10 +268,9 @@ impl Session<'_> {
         if outcome != Outcome::Succeeded {
             return Ok(outcome);
         }
-        let contents = self.require(
-            machine,
-            &format!("coracle snapshot inspect {}", backup.file),
-        )?;
+        // The client has the key. `machine` may lack it, if the client has fallen back on another.
+        let inspect = format!("coracle snapshot inspect {}", backup.file);
+        let contents = self.require(client, &inspect)?;
         for saved in backup
             .applications
             .iter()

@@ -70,7 +70,7 @@ impl Session<'_> {
     /// Restores a backup on the spare machine without starting it, and checks that the files of
     /// each local claim come from one instant. Returns the rows in those claims.
     pub(super) fn open_backup(&mut self, file: &str) -> Result<Rows> {
-        self.copy_backup_keys();
+        self.copy_backup_keys(SPARE);
         let data_dir = format!("opened-{}", self.unique());
         let line = format!("coracle snapshot restore {file} --data-dir {data_dir}");
         let restored = self.run(SPARE, &line)?;
@@ -95,15 +95,20 @@ impl Session<'_> {
         Ok(rows)
     }
 
-    /// The owner keeps a copy of every backup key on the spare machine.
-    fn copy_backup_keys(&self) {
-        let spare = self.machines[SPARE].home.join(KEYS);
-        fs::create_dir_all(&spare).expect("a directory is created");
-        for machine in &self.machines[..SPARE] {
+    /// Gives a machine every backup key. Only the member and the client that have saved a backup
+    /// write its key, so the owner has to keep a copy.
+    pub(super) fn copy_backup_keys(&self, to: usize) {
+        let target = self.machines[to].home.join(KEYS);
+        fs::create_dir_all(&target).expect("a directory is created");
+        for machine in &self.machines {
             for key in files_in(&machine.home.join(KEYS)) {
                 let name = name_of(&key);
-                if name.starts_with("backup-") && key.extension().is_some_and(|it| it == "key") {
-                    fs::copy(&key, spare.join(name)).expect("a key is copied");
+                let copy = target.join(&name);
+                if name.starts_with("backup-")
+                    && key.extension().is_some_and(|it| it == "key")
+                    && !copy.exists()
+                {
+                    fs::copy(&key, copy).expect("a key is copied");
                 }
             }
         }

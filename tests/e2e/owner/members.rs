@@ -350,6 +350,7 @@ impl Session<'_> {
             self.machines[machine].leave();
         }
         let machine = backup.machine;
+        self.copy_backup_keys(machine);
         let data_dir = &self.machines[machine].data_dir;
         let line = format!(
             "coracle snapshot restore {} --data-dir {data_dir}",

@@ -42,7 +42,7 @@ pub(super) struct Shared {
 pub(super) struct Backup {
     /// Its path, relative to any home directory.
     pub(super) file: String,
-    /// The machine whose member made it.
+    /// The machine whose member was asked for it.
     pub(super) machine: usize,
     pub(super) applications: [Application; Storage::ALL.len()],
 }
