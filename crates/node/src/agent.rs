@@ -131,6 +131,10 @@ impl NodeAgent {
             out: &mut out,
         };
         self.pods.advance(&mut context);
+        // If the process is killed, the next agent must know why these pods have exited.
+        if self.pods.shutdown.take_has_signaled() && context.shared.config.checkpoints {
+            self.checkpoint_due = Some(now.mono);
+        }
         // A restarted node stays Ready during its first moments. Otherwise it would be tainted, and
         // the pods that survived would lose their endpoints.
         let stays_ready = self.pods.is_starting() && self.node.is_ready();

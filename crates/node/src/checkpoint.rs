@@ -55,6 +55,9 @@ pub struct ContainerCheckpoint {
     /// long enough.
     #[serde(default)]
     pub ready: bool,
+    /// Whether a shutdown of the node has told the latest instance to stop.
+    #[serde(default)]
+    pub is_interrupted: bool,
 }
 
 impl ContainerCheckpoint {
@@ -73,6 +76,7 @@ impl ContainerCheckpoint {
             restarting: false,
             started: false,
             ready: false,
+            is_interrupted: false,
         }
     }
 

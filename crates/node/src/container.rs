@@ -192,6 +192,8 @@ pub(crate) struct Container {
     crash_loop: CrashLoop,
     probers: Vec<Prober>,
     stop: Option<Stop>,
+    /// The instance that an earlier agent told to stop, in a shutdown that it did not finish.
+    interrupted: Option<u32>,
     post_start: Option<PostStart>,
 }
 
@@ -249,6 +251,7 @@ impl Container {
             crash_loop: CrashLoop::new(crash_loop_max),
             probers: probers(spec),
             stop: None,
+            interrupted: None,
             post_start: None,
         }
     }

@@ -288,6 +288,7 @@ impl PodWorker {
                 newest.instance = Some(found.id.instance);
                 newest.started = false;
                 newest.ready = false;
+                newest.is_interrupted = false;
                 newest.last_termination = newest.terminated.take().or(newest.last_termination);
             }
             container.restore(newest, found, &pod, context);

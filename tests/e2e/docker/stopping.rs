@@ -12,11 +12,12 @@ tests! {
     down_lets_a_bind_mount_be_saved_and_fails_if_it_has_to_kill: [Compose, Docker],
     services_stop_in_the_reverse_order_of_their_dependencies: [Compose, Docker],
     a_deleted_database_exits_before_its_successor_starts: [Compose, Docker],
+    a_database_that_exits_with_0_on_its_signal_runs_again_after_a_whole_or_a_broken_off_stop: [Compose, Docker],
 }
 
 /// A service that notes its start in the file `files/log`, and its exit some seconds after SIGTERM.
 fn service(name: &str, exit_seconds: u32) -> Value {
-    let on_signal = format!("sleep {exit_seconds}; echo {name}-exits >>/files/log; exit");
+    let on_signal = format!("sleep {exit_seconds}; echo {name}-exits >>/files/log; exit 0");
     let script = format!("trap '{on_signal}' TERM; echo {name} >>/files/log; sleep 9999 & wait");
     json!({
         "image": IMAGE,
@@ -90,4 +91,26 @@ fn a_deleted_database_exits_before_its_successor_starts() {
     until_log_has(&cluster, 1);
     cluster.delete(&format!("pod/{}", cluster.names("pods")[0]));
     assert_eq!(until_log_has(&cluster, 3), ["db", "db-exits", "db"]);
+}
+
+fn a_database_that_exits_with_0_on_its_signal_runs_again_after_a_whole_or_a_broken_off_stop() {
+    let docker = Docker::new();
+    let mut cluster = cluster_on(&docker);
+    let arguments = ["--name", &docker.node, "--docker", docker.socket()];
+    // The second service keeps the stop from ending.
+    let services = json!({"db": service("db", 2), "slow": service("slow", 9999)});
+    apply(&cluster, &json!({"db": services["db"]}));
+    until_log_has(&cluster, 1);
+    coracle(&cluster, "down").ok();
+    cluster.wait_for_exit();
+    cluster.start(&arguments);
+    assert_eq!(until_log_has(&cluster, 3), ["db", "db-exits", "db"]);
+
+    apply(&cluster, &services);
+    until_log_has(&cluster, 4);
+    cluster.send_signal("TERM");
+    until_log_has(&cluster, 5);
+    cluster.kill();
+    cluster.start(&arguments);
+    assert_eq!(until_log_has(&cluster, 6)[3..], ["slow", "db-exits", "db"]);
 }

@@ -55,6 +55,7 @@ pub(super) struct Shutdown {
     deadline: Instant,
     remaining: BTreeMap<Uid, Leaving>,
     killed: Vec<ObjectKey>,
+    has_signaled: bool,
 }
 
 /// A pod that the shutdown has yet to terminate, or is waiting for.
@@ -78,11 +79,17 @@ impl Shutdown {
             deadline: Instant::ZERO,
             remaining: BTreeMap::new(),
             killed: Vec::new(),
+            has_signaled: false,
         }
     }
 
     pub(super) const fn has_begun(&self) -> bool {
         self.scope.is_some()
+    }
+
+    /// Returns whether the shutdown has terminated a pod since the last call.
+    pub(super) fn take_has_signaled(&mut self) -> bool {
+        std::mem::take(&mut self.has_signaled)
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -160,6 +167,7 @@ impl Shutdown {
                 let worker = workers.get_mut(&uid).expect("it was not forgotten");
                 worker.shut_down(grace, context);
                 terminated.push(uid);
+                self.has_signaled = true;
             }
         }
     }

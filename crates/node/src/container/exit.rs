@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use coracle_api::events::EventType;
+use coracle_api::phrases::NODE_RESTARTED;
 use coracle_base::Timestamp;
 use coracle_runtime::{ContainerId, Exit};
 
@@ -23,11 +24,18 @@ impl Container {
         &mut self,
         pod: &PodView,
         id: &ContainerId,
-        exit: Exit,
+        mut exit: Exit,
         context: &mut Context<'_>,
     ) {
         if !self.is_alive() || self.instance != Some(id.instance) {
             return;
+        }
+        // Many programs exit with 0 on their signal, and have not finished. They count as lost, as
+        // they do after a complete shutdown, which removes them.
+        if exit.code == 0 && self.interrupted == Some(id.instance) {
+            exit.code = Exit::KILLED;
+            exit.reason = Some(reasons::CONTAINER_STATUS_UNKNOWN.into());
+            exit.message = Some(NODE_RESTARTED.into());
         }
         let is_killed = exit.code == Exit::KILLED && exit.reason.is_none() && self.stop.is_none();
         if is_killed && id.instance < context.shared.config.quick_restarts_max {

@@ -37,6 +37,7 @@ impl Container {
                 && !matches!(self.step, Step::BackOff { .. } | Step::Terminated),
             started: self.started,
             ready: self.ready,
+            is_interrupted: self.interrupted.is_some() && self.interrupted == self.instance,
         }
     }
 
@@ -51,6 +52,7 @@ impl Container {
     ) {
         let now = context.now;
         self.instance = saved.instance;
+        self.interrupted = saved.instance.filter(|_| saved.is_interrupted);
         self.runtime = existing.map(|existing| existing.runtime).or(saved.runtime);
         self.runtime_id = existing
             .and_then(|existing| existing.runtime_id.clone())
@@ -242,6 +244,7 @@ pub(crate) fn from_status(
         restarting: false,
         started: status.started() == Some(true),
         ready: status.ready(),
+        is_interrupted: false,
     })
 }
 

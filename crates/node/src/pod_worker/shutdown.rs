@@ -2,7 +2,8 @@
 //!
 //! The containers get their `preStop` hooks, signals and grace period as in a deletion. But their
 //! exits are neither reported nor checkpointed. The pod would otherwise never run again, and a Job
-//! that exits with 0 on SIGTERM would count as complete.
+//! that exits with 0 on SIGTERM would count as complete. The checkpoint only marks them as
+//! interrupted, because the process may be killed, and the next agent may then see those exits.
 
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ impl PodWorker {
                 if container.step == ContainerStep::Created {
                     saved.forget_first_start();
                 }
+                saved.is_interrupted = container.is_alive();
             }
             self.before_shutdown = Some(Box::new(before));
         }

@@ -146,6 +146,23 @@ fn a_pod_without_data_runs_again_after_a_shutdown() {
 }
 
 #[test]
+fn an_exit_on_the_signal_is_no_success_even_if_the_agent_is_killed_during_its_shutdown() {
+    // The container exits before the next agent starts, or after that.
+    for seconds_until_kill in [5, 0] {
+        let mut h = node(Some(4));
+        let mut db = writer("db", claim(), 30);
+        db["spec"]["restartPolicy"] = "OnFailure".into();
+        start(&mut h, [db]);
+        h.step(Input::Shutdown(ShutdownScope::Data));
+        h.advance(secs(seconds_until_kill));
+        h.restart_agent();
+        h.advance(secs(10));
+        assert_eq!(h.last_phase("db"), "Running");
+        assert_eq!((h.starts(), h.running()), (2, 1));
+    }
+}
+
+#[test]
 fn a_successor_starts_only_after_its_predecessor_has_left_their_data() {
     for volume in [bind_mount(), claim()] {
         let mut h = node(Some(20));
