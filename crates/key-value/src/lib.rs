@@ -135,6 +135,46 @@ impl Bucket {
         }
     }
 
+    /// Checks that a pod of `owner` may open this bucket, which must be in that owner's scope.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is empty, and the pod's workload has left keys in its counterpart under
+    /// another ServiceAccount or scope.
+    pub fn check_may_open(&self, view: &View, owner: &Owner) -> Result<(), KeyValueError> {
+        if self.has_keys(view) {
+            return Ok(());
+        }
+        let Self {
+            namespace,
+            account,
+            name,
+        } = self;
+        let unscoped = name.split_once(':').map_or(name.as_str(), |(_, it)| it);
+        let checked = owner.check_may_start_empty(view, namespace, |former| {
+            let bucket = Self {
+                namespace: namespace.clone(),
+                account: former.account.clone(),
+                name: unscoped.to_owned(),
+            };
+            Some(bucket.in_scope(&former.scope)).filter(|it| it.has_keys(view))
+        });
+        checked.map_err(|left| {
+            other(format!(
+                "{left}. To take the keys along, copy those of \
+                 `coracle kv list {} -n {namespace} --service-account {}` with \
+                 `coracle kv set {name} KEY VALUE -n {namespace} --service-account {account}`. \
+                 To start without them, delete them, or set any key in that way",
+                left.data.name, left.data.account
+            ))
+        })
+    }
+
+    fn has_keys(&self, view: &View) -> bool {
+        let prefix = format!("{}/{}/", self.account, self.name);
+        below(view, &self.namespace, &prefix).next().is_some()
+    }
+
     /// Returns the bucket with this full name (`BUCKET` or `SCOPE:BUCKET`), or `None` if any of the
     /// names is malformed. The ServiceAccount need not exist.
     pub fn named(namespace: &str, account: &str, full_name: &str) -> Option<Self> {

@@ -494,3 +494,53 @@ fn a_full_name_leads_to_the_bucket_of_a_scope_and_to_no_other_account() {
         );
     }
 }
+
+#[test]
+fn a_workload_with_a_new_service_account_does_not_start_on_an_empty_bucket() {
+    use coracle_api::resources::{DEPLOYMENTS, REPLICA_SETS};
+
+    let mut world = World::new();
+    let template = |account: &str| json!({"template": {"spec": {"serviceAccountName": account}}});
+    let web = ObjectKey::new(DEPLOYMENTS, "shop", "web");
+    let body = json!({"metadata": {"uid": "web"}, "spec": template("new")});
+    world.apply(put(web, body, &[])).unwrap();
+    for account in ["old", "new"] {
+        let owners = json!([{"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": "web", "controller": true}]);
+        let body = json!({"metadata": {"uid": account, "ownerReferences": owners}, "spec": template(account)});
+        let key = ObjectKey::new(REPLICA_SETS, "shop", account);
+        world.apply(put(key, body, &[])).unwrap();
+    }
+    let bucket = |account: &str, name: &str| Bucket::named("shop", account, name).unwrap();
+    let fill = |world: &mut World, bucket: Bucket| {
+        let transaction = Transaction {
+            writes: vec![bucket.put("key", b"value")],
+            ..Transaction::default()
+        };
+        world.apply(transaction).unwrap();
+    };
+    let open = |world: &World, account: &str, name: &str| {
+        let owner = Owner {
+            account: account.into(),
+            scope: String::new(),
+            workload: Some("deployment.web".into()),
+        };
+        bucket(account, name).check_may_open(&world.store.view(), &owner)
+    };
+
+    for (account, full_name, name) in [
+        ("old", "carts", "carts"),
+        ("default", "deployment.web:stock", "stock"),
+    ] {
+        open(&world, "new", name).unwrap();
+        fill(&mut world, bucket(account, full_name));
+        let refusal = format!("{:?}", open(&world, "new", name).unwrap_err());
+        let source = format!("kv list {full_name} -n shop --service-account {account}`");
+        assert!(refusal.contains(&source), "{refusal}");
+        fill(&mut world, bucket("new", name));
+        open(&world, "new", name).unwrap();
+    }
+
+    // A pod of the old revision keeps working during the rollout.
+    fill(&mut world, bucket("new", "orders"));
+    open(&world, "old", "orders").unwrap();
+}

@@ -211,7 +211,7 @@ impl Claim {
         let Origin { owner, label, .. } = origin;
         let namespace = &*self.key.namespace;
         if !origin.is_imported {
-            origin.check_has_no_former_database(view, namespace)?;
+            origin.check_may_start_empty(view, namespace)?;
         }
         let owner_id = digest(&format!("{}/{}", owner.account, owner.scope));
         let siblings = view
@@ -250,27 +250,24 @@ impl Claim {
 }
 
 impl Origin {
-    /// Whoever gives a workload another ServiceAccount does not expect it to lose its data.
-    fn check_has_no_former_database(
-        &self,
-        view: &View,
-        namespace: &str,
-    ) -> Result<(), DatabaseError> {
+    fn check_may_start_empty(&self, view: &View, namespace: &str) -> Result<(), DatabaseError> {
         let Self { owner, label, .. } = self;
-        let Some(former) = owner.former_database(view, namespace, label) else {
-            return Ok(());
-        };
-        let former = &former.key().name;
-        let workload = owner.workload.as_deref().unwrap_or_default();
-        let workload = workload.replacen('.', "/", 1);
-        Err(DatabaseError::Unavailable(format!(
-            "the ServiceAccount or the scope of {workload} has changed, so it would get a new, \
-             empty database. To take its data along, run \
-             `coracle sql pvc/{former} -n {namespace} --export {label}.db` and \
-             `coracle sql {workload} -n {namespace} --database {label} --import {label}.db --yes`. \
-             To start empty, create the claim {} yourself, or delete the old one",
-            self.claim_name()
-        )))
+        let checked = owner.check_may_start_empty(view, namespace, |former| {
+            let claim = Claim::new(namespace, former.clone(), label);
+            let is_usable = view.object(&claim.key).is_some() && !claim.is_terminating(view);
+            is_usable.then_some(claim)
+        });
+        checked.map_err(|left| {
+            let former = left.data.name();
+            let workload = &left.workload;
+            DatabaseError::Unavailable(format!(
+                "{left}. To take the database along, run \
+                 `coracle sql pvc/{former} -n {namespace} --export {label}.db` and \
+                 `coracle sql {workload} -n {namespace} --database {label} --import {label}.db --yes`. \
+                 To start empty, create the claim {} yourself, or delete the old one",
+                self.claim_name()
+            ))
+        })
     }
 
     /// Returns `sqlite.ACCOUNT.SCOPE.LABEL`, or a digest if that would be invalid or ambiguous.

@@ -1,5 +1,7 @@
 //! Scopes, which determine the pods of a ServiceAccount that share keys and databases.
 
+use std::cmp::Reverse;
+use std::fmt;
 use std::sync::Arc;
 
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
@@ -12,7 +14,8 @@ use coracle_api::storage::DELETED_IN_USE;
 use coracle_api::typed::{AnyObject, PersistentVolumeClaim};
 use coracle_api::well_known::POD_TEMPLATE_HASH_LABEL;
 use coracle_api::workload::pod::is_terminal;
-use coracle_api::{GroupResource, Object, OwnerReference};
+use coracle_api::{GroupResource, Object, ObjectKey, OwnerReference};
+use coracle_base::OrderBy as _;
 use coracle_store::View;
 use serde_json::Value;
 
@@ -32,6 +35,13 @@ pub(super) const WORKLOADS: [GroupResource; 7] = [
     REPLICATION_CONTROLLERS,
     CRON_JOBS,
     JOBS,
+];
+
+/// Where a workload, a CronJob and a ControllerRevision have their pod template.
+const TEMPLATE_PATHS: [&str; 3] = [
+    "/spec/template",
+    "/spec/jobTemplate/spec/template",
+    "/data/spec/template",
 ];
 
 /// Returns whether a scope or the name of a bucket may contain the character.
@@ -98,6 +108,24 @@ pub struct Owner {
     pub workload: Option<String>,
 }
 
+/// A bucket or a database that a workload has had under another [`Owner`].
+#[derive(Debug)]
+pub struct LeftBehind<T> {
+    /// `KIND/NAME`.
+    pub workload: String,
+    pub data: T,
+}
+
+impl<T> fmt::Display for LeftBehind<T> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "the ServiceAccount or the scope of {} has changed, so it would start without its data",
+            self.workload
+        )
+    }
+}
+
 impl Owner {
     pub fn of_pod(view: &View, pod: &Object) -> Self {
         let workload = pod.metadata().controller().map(|owner| {
@@ -120,16 +148,20 @@ impl Owner {
             .by_group_resource(&workload.key().resource)?
             .gvk
             .kind;
-        let value = workload.value(None);
-        let template = ["/spec/template", "/spec/jobTemplate/spec/template"]
+        Self::of_template(workload, workload_scope(kind, &workload.key().name))
+    }
+
+    /// `holder` is a workload, or one of the objects that record its revisions.
+    fn of_template(holder: &Object, workload: String) -> Option<Self> {
+        let value = holder.value(None);
+        let template = TEMPLATE_PATHS
             .into_iter()
             .find_map(|path| value.pointer(path))?;
-        let scope = workload_scope(kind, &workload.key().name);
         let account = template["spec"]["serviceAccountName"].as_str();
         Some(Self::new(
             account.unwrap_or_default(),
             template,
-            Some(scope),
+            Some(workload),
         ))
     }
 
@@ -163,28 +195,72 @@ impl Owner {
             .is_none_or(|it| it["serviceAccount"] == self.account && it["scope"] == self.scope)
     }
 
-    /// Returns the latest claim that this owner's workload had for a label while it ran with another
-    /// ServiceAccount or scope. Call it only if the owner's own claim for that label is missing.
-    pub fn former_database<'a>(
+    /// Refuses a new, empty bucket or database to a workload that has data under another
+    /// ServiceAccount or scope. Whoever changes those does not expect to lose it.
+    ///
+    /// Call it only if this owner has no such data. `find` looks for that of a former owner.
+    ///
+    /// # Errors
+    ///
+    /// Returns what `find` has found for the latest of them.
+    pub fn check_may_start_empty<T>(
         &self,
-        view: &'a View,
-        namespace: &'a str,
-        label: &str,
-    ) -> Option<&'a Arc<Object>> {
-        let workload = self.workload.as_ref()?;
-        // A claim that was created by hand or by a restore has no origin, but its name may tell.
-        let by_default = Self::new("", &Value::Null, Some(workload.clone()));
-        let default_name = by_default.readable_claim_name(label);
-        let is_former = |claim: &&Arc<Object>| {
-            default_name.as_deref() == Some(&*claim.key().name)
-                || origin_of(claim)
-                    .is_some_and(|it| it["workload"] == *workload && it["label"] == label)
+        view: &View,
+        namespace: &str,
+        find: impl FnMut(&Self) -> Option<T>,
+    ) -> Result<(), LeftBehind<T>> {
+        let Some(workload) = &self.workload else {
+            return Ok(());
         };
-        view.list(&PERSISTENT_VOLUME_CLAIMS, Some(namespace))
-            .filter(|claim| claim.key().name.starts_with(DATABASE_PREFIX))
-            .filter(|claim| !claim.is_terminating())
-            .filter(is_former)
-            .max_by_key(|claim| (claim.metadata().creation_timestamp, claim.revision()))
+        let former = self.former(view, namespace, workload);
+        former.iter().find_map(find).map_or(Ok(()), |data| {
+            let workload = workload.replacen('.', "/", 1);
+            Err(LeftBehind { workload, data })
+        })
+    }
+
+    /// Returns the other owners that a workload may have had, the latest first. Its databases and
+    /// its revisions tell, and it may have begun with the defaults.
+    fn former(&self, view: &View, namespace: &str, workload: &str) -> Vec<Self> {
+        let (kind, name) = workload.split_once('.').unwrap_or_default();
+        let object = WORKLOADS
+            .into_iter()
+            .find(|it| it.resource.strip_suffix('s') == Some(kind))
+            .and_then(|resource| view.object(&ObjectKey::new(resource, namespace, name)));
+        let age = |it: &&Arc<Object>| Reverse((it.metadata().creation_timestamp, it.revision()));
+
+        let mut claims: Vec<&Arc<Object>> = view
+            .list_prefixed(&PERSISTENT_VOLUME_CLAIMS, namespace, DATABASE_PREFIX)
+            .collect();
+        claims.order_by_key(age);
+        let mut former = Vec::new();
+        for origin in claims.into_iter().filter_map(|claim| origin_of(claim)) {
+            let text = |field: &str| origin[field].as_str().unwrap_or_default().to_owned();
+            if origin["workload"] == workload {
+                former.push(Self {
+                    account: text("serviceAccount"),
+                    scope: text("scope"),
+                    workload: self.workload.clone(),
+                });
+            }
+        }
+
+        let uid = object.and_then(|it| it.metadata().uid.as_ref());
+        let mut revisions: Vec<&Arc<Object>> = uid
+            .into_iter()
+            .flat_map(|uid| view.owned_by(uid))
+            .filter(|it| it.key().resource != PODS && *it.key().namespace == *namespace)
+            .collect();
+        revisions.order_by_key(age);
+        for revision in revisions {
+            former.extend(Self::of_template(revision, workload.to_owned()));
+        }
+
+        former.push(Self::new("", &Value::Null, self.workload.clone()));
+        // During a rollout, the old pods must not be refused for what the new ones have written.
+        let current = object.and_then(|it| Self::of_workload(view, it));
+        former.retain(|owner| owner != self && Some(owner) != current.as_ref());
+        former
     }
 
     /// `pod` is a pod or a template, and `workload` is the scope of its workload.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_api::Uid;
 use coracle_api::annotations::outgoing::KEY_VALUE_SERVER;
 use coracle_engine::worker::Call;
-use coracle_key_value::{Bucket, scope_of};
+use coracle_key_value::{Bucket, Owner};
 use coracle_network::DataPlane;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
@@ -35,7 +35,7 @@ pub struct Pods {
 
 #[derive(Debug)]
 struct Pod {
-    scope: String,
+    owner: Owner,
     /// The name of the server's Secret, or `None` if the pod uses the replicated store.
     secret: Option<String>,
     #[cfg(feature = "redis")]
@@ -67,7 +67,7 @@ impl Pods {
         pods.retain(|uid, _| view.by_uid(uid).is_some());
         let object = view.by_uid(uid).ok_or(KeyValueError::AccessDenied)?;
         let pod = Pod {
-            scope: scope_of(view, object),
+            owner: Owner::of_pod(view, object),
             secret: object.value(None)["metadata"]["annotations"][KEY_VALUE_SERVER]
                 .as_str()
                 .map(str::to_owned),
@@ -79,7 +79,7 @@ impl Pods {
     }
 
     fn bucket(&self, view: &View, uid: &Uid, name: &str) -> Result<Bucket, KeyValueError> {
-        Ok(Bucket::of_pod(view, uid, name)?.in_scope(&self.pod(view, uid)?.scope))
+        Ok(Bucket::of_pod(view, uid, name)?.in_scope(&self.pod(view, uid)?.owner.scope))
     }
 
     /// Serves a pod's call from the replicated store.
@@ -100,7 +100,13 @@ impl Pods {
                 .await
                 .map_err(super::unanswered)?;
         }
-        let find = |view: &View| self.bucket(view, uid, name);
+        let find = |view: &View| {
+            let bucket = self.bucket(view, uid, name)?;
+            if matches!(call, KeyValueCall::Open) {
+                bucket.check_may_open(view, &self.pod(view, uid)?.owner)?;
+            }
+            Ok::<_, KeyValueError>(bucket)
+        };
         super::answer(&self.store, None, &find, call).await
     }
 
