@@ -56,7 +56,7 @@ pub use self::volume_moves::{ImportCall, ImportSource, MoveCall, VolumeMoves};
 pub use self::volume_retention::inventory::{HeldFiles, KeptInventory, KeptVersion};
 pub use self::volume_retention::{
     RetentionCall, StoredFiles, VolumeRetention, is_needed_by_restore, is_orphaned, kept_files_of,
-    room_for_work,
+    nodes_to_fill, room_for_work,
 };
 
 use crate::{MemberRecord, Wants};

@@ -296,6 +296,10 @@ routes! {
     ListKeptVersions: GET "/volumes/kept/versions" ((), NoBody) -> Json<KeptInventory> {
         permission: TRANSFERS,
     }
+    /// Says how much a restore or a conversion may write to a node before it purges an only copy.
+    GetRoom: GET "/volumes/kept/room" (KeptListParameters, NoBody) -> Json<RoomForWork> {
+        permission: TRANSFERS,
+    }
     /// Destroys kept files on a node.
     PurgeKeptFiles: DELETE "/volumes/kept" (KeptParameters, NoBody) -> Json<Empty> {
         permission: TRANSFERS,

@@ -21,6 +21,7 @@ tests! {
     a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members: [Namespaces, Members(3)],
     kept_files_go_before_a_low_disk_puts_the_node_under_pressure: [Namespaces],
     a_restore_costs_no_other_claim_its_only_copy: [Namespaces],
+    a_restore_costs_no_claim_on_another_node_its_only_copy: [Namespaces, Members(2)],
     why_advises_freeing_space_for_a_database_on_a_full_disk: [Namespaces],
     a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_write: [Program("prlimit")],
 }
@@ -331,6 +332,41 @@ fn a_restore_costs_no_other_claim_its_only_copy() {
     disk.leave(2 << 20);
     until_kept(&cluster, "default/photos", 0);
     until_kept(&cluster, "default/only", 1);
+}
+
+fn a_restore_costs_no_claim_on_another_node_its_only_copy() {
+    let mut a = Cluster::not_started();
+    fs::create_dir_all(a.data_dir()).unwrap();
+    let disk = SmallDisk::over(&a.data_dir());
+    a.start(&["--name", "a", "--listen", &format!("{}:0", a.ip())]);
+    let _b = a.joined(&machines::token(&a), &["--name", "b"]);
+    fs::write(local_claim(&a, "only", "a").join("note"), "tea").unwrap();
+    a.delete("pvc/only");
+    until_kept(&a, "default/only", 1);
+    fs::create_dir(a.path("files")).unwrap();
+    fs::write(a.path("files/photo"), vec![1; 3 << 20]).unwrap();
+    create_claim(&a, "photos", "replicated", "b");
+    eventually("both nodes have a copy", || {
+        let list = a.coracle(&["volume", "list"]).ok();
+        (list.contains("a (") && list.contains("b ("))
+            .then_some(())
+            .ok_or(list)
+    });
+
+    // The disk is low with less than 3.2 MiB.
+    disk.leave(5 << 20);
+    let restore = [
+        "volume", "restore", "photos", "--from", "files", "--to", "b",
+    ];
+    let refusal = a.coracle(&restore).fails();
+    assert!(
+        refusal.contains("the node a has room for these"),
+        "{refusal}"
+    );
+    until_kept(&a, "default/only", 1);
+
+    disk.free();
+    a.coracle(&restore).ok();
 }
 
 fn kept_files_go_before_a_low_disk_puts_the_node_under_pressure() {

@@ -14,12 +14,14 @@ use coracle_api::cluster::settings::{ClusterSettings, SETTINGS};
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, RESOURCE_QUOTAS};
 use coracle_api::storage::kept::{KeptFiles, KeptSpec};
-use coracle_api::storage::{MOVED_FROM, attribute};
+use coracle_api::storage::{FEATURE_REPLICATED_VOLUMES, MOVED_FROM, attribute};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
+use coracle_api::workload::pod::is_declared;
 use coracle_api::{Object, ObjectKey, Quantity, Request, Uid};
 use coracle_base::{Instant, Now};
 use coracle_controllers::Watch;
 use coracle_store::View;
+use coracle_volume::ReplicatedVolume;
 use serde_json::Value;
 
 use super::{Context, DriverError, MemberController, Requeue, Step, is_ready};
@@ -116,6 +118,25 @@ pub fn room_for_work(
     let spare_bytes: u64 = spare.iter().map(|one| one.bytes).sum();
     let has_only_copy = others.iter().any(|one| !is_needed(&one.files));
     has_only_copy.then(|| spare_bytes.saturating_add_signed(headroom))
+}
+
+/// Returns the ready nodes to which the files of a replicated volume go. Until its copies are placed,
+/// that may be any node that can hold one.
+pub fn nodes_to_fill(view: &View, volume: &str) -> BTreeSet<String> {
+    let volume = view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", volume));
+    let volume = volume.and_then(|it| ReplicatedVolume::stored(it));
+    let placement = volume.map(|it| it.placement).unwrap_or_default();
+    let gets_files = |node: &Object| {
+        if placement.copies.is_empty() {
+            is_declared(&node.value(None), FEATURE_REPLICATED_VOLUMES)
+        } else {
+            placement.copy_on(&node.key().name).is_some()
+        }
+    };
+    view.list(&NODES, None)
+        .filter(|node| gets_files(node) && is_ready(view, &node.key().name))
+        .map(|node| node.key().name.to_string())
+        .collect()
 }
 
 /// Returns whether no volume has, receives or is about to release a directory on a node. That

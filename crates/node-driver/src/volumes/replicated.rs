@@ -60,7 +60,7 @@ impl Volumes {
                 // A restored cluster gets all that its backup holds.
                 let is_chosen = matches!(source, ImportSource::Upload(_));
                 // The import itself must not run out of room, because it changes the volume.
-                let room = self.room_on(&self.link.node, directories).await?;
+                let room = self.room_for_copies(name, directories).await?;
                 let files = self.open(directories, name, source).await?;
                 match blocking(move || archive::payload(room.limit(files))).await {
                     Ok(payload) if is_chosen => return self.check_payload(name, payload),
@@ -80,7 +80,7 @@ impl Volumes {
                 let volume = self.mount(name, epoch).await?;
                 // A conversion has no check, and returns to its directory after a failure.
                 let room = if is_live {
-                    self.room_on(&self.link.node, directories).await?
+                    self.room_for_copies(name, directories).await?
                 } else {
                     Room::UNLIMITED
                 };

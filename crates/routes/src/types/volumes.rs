@@ -40,6 +40,14 @@ pub struct KeptParameters {
     pub id: String,
 }
 
+/// What can be written to a node before it would purge the only copy of some kept files.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RoomForWork {
+    /// The number of bytes. It is absent if the node has no such files.
+    pub bytes: Option<u64>,
+}
+
 /// The files that a node keeps of deleted and replaced claims.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct KeptList {

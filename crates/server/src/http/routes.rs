@@ -431,6 +431,11 @@ impl<'a> Incoming<'a> {
                 let list = list.map_err(|error| Status::bad_request(error.to_string()))?;
                 reply(ListKeptFiles, &list)
             }
+            RouteId::GetRoom => {
+                let room = server.api.volumes().room(self.parameters(GetRoom)).await;
+                let room = room.map_err(|error| Status::bad_request(error.to_string()))?;
+                reply(GetRoom, &room)
+            }
             RouteId::ListKeptVersions => {
                 let inventory = Box::pin(super::kept::inventory(&server.api)).await?;
                 reply(ListKeptVersions, &inventory)

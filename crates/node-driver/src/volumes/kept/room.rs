@@ -4,13 +4,22 @@ use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use coracle_engine::member_controller::room_for_work;
+use bytes::Bytes;
+use coracle_engine::member_controller::{nodes_to_fill, room_for_work};
+use coracle_peers::transfer;
+use coracle_routes::table::{GetRoom, JSON_BYTES_MAX};
+use coracle_routes::types::{KeptListParameters, RoomForWork};
+use futures_util::future::BoxFuture;
 
-use super::{Directories, Measure, Volumes};
+use super::{Directories, Measure, VolumeError, Volumes};
 
 /// The bytes that some work may still write to a node's disk.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::volumes) struct Room(Option<u64>);
+#[derive(Clone, Debug)]
+pub(in crate::volumes) struct Room {
+    node: String,
+    /// `None` if there is no limit.
+    bytes: Option<u64>,
+}
 
 /// A reader or a writer that fails once more bytes have passed than there is room for.
 pub(in crate::volumes) struct Limited<T> {
@@ -19,21 +28,25 @@ pub(in crate::volumes) struct Limited<T> {
 }
 
 impl Room {
-    pub(in crate::volumes) const UNLIMITED: Self = Self(None);
+    pub(in crate::volumes) const UNLIMITED: Self = Self {
+        node: String::new(),
+        bytes: None,
+    };
 
     pub(in crate::volumes) fn limit<T>(self, inner: T) -> Limited<T> {
         Limited { inner, room: self }
     }
 
     pub(in crate::volumes) fn take(&mut self, bytes: usize) -> io::Result<()> {
-        let Some(left) = &mut self.0 else {
+        let Some(left) = &mut self.bytes else {
             return Ok(());
         };
         *left = left.checked_sub(bytes as u64).ok_or_else(|| {
-            io::Error::other(
-                "the node has room for these files only if it purges the last copy of others; free \
-                 some space, or choose among `coracle volume list` with `coracle volume purge`",
-            )
+            io::Error::other(format!(
+                "the node {} has room for these files only if it purges the last copy of others; \
+                 free some space, or choose among `coracle volume list` with `coracle volume purge`",
+                self.node
+            ))
         })?;
         Ok(())
     }
@@ -75,6 +88,54 @@ impl Volumes {
         };
         let stored = retention.describe(found, Measure::All).await?;
         let view = self.link.replica.view();
-        Ok(Room(room_for_work(&view, node, &stored, headroom)))
+        Ok(Room {
+            node: node.to_owned(),
+            bytes: room_for_work(&view, node, &stored, headroom),
+        })
+    }
+
+    /// Returns the room for filling a replicated volume. Each of its copies takes all the files, so
+    /// the node with the least room decides.
+    pub(in crate::volumes) async fn room_for_copies(
+        &self,
+        volume: &str,
+        directories: &Directories,
+    ) -> io::Result<Room> {
+        let mut least = self.room_on(&self.link.node, directories).await?;
+        let mut nodes = nodes_to_fill(&self.link.replica.view(), volume);
+        nodes.remove(&self.link.node);
+        for node in nodes {
+            let wanted = KeptListParameters { node: node.clone() };
+            // A restore is most needed when a machine is lost, so it does not depend on an answer.
+            match self.clone().room(wanted).await {
+                Ok(RoomForWork { bytes }) => {
+                    if bytes.unwrap_or(u64::MAX) < least.bytes.unwrap_or(u64::MAX) {
+                        least = Room { node, bytes };
+                    }
+                }
+                Err(error) => tracing::warn!(node, %error, "cannot ask a node for its room"),
+            }
+        }
+        Ok(least)
+    }
+
+    /// Returns the room that any node of the cluster has.
+    pub fn room(
+        self,
+        wanted: KeptListParameters,
+    ) -> BoxFuture<'static, Result<RoomForWork, VolumeError>> {
+        Box::pin(async move {
+            let node = &wanted.node;
+            if self.link.remote.has(node) {
+                let response = self.link.request(node, GetRoom, &wanted, Bytes::new());
+                let text = transfer::collect(response.await?, JSON_BYTES_MAX).await?;
+                return Ok(serde_json::from_slice(&text).map_err(io::Error::from)?);
+            }
+            let directories = self.directories(node)?;
+            // The files that a restore has just begun to read are spare on the other nodes.
+            self.link.catch_up().await?;
+            let Room { bytes, .. } = self.room_on(node, &directories).await?;
+            Ok(RoomForWork { bytes })
+        })
     }
 }
