@@ -5,12 +5,13 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::container_data::{APPLY, cluster_on, coracle};
-use crate::harness::{Cluster, Docker, IMAGE, eventually};
+use crate::harness::{Cluster, Docker, IMAGE, eventually, machines};
 use crate::tests;
 
 tests! {
     down_lets_a_bind_mount_be_saved_and_fails_if_it_has_to_kill: [Compose, Docker],
     services_stop_in_the_reverse_order_of_their_dependencies: [Compose, Docker],
+    a_removal_waits_until_a_bind_mount_is_saved: [Docker, Members(2)],
     a_deleted_database_exits_before_its_successor_starts: [Compose, Docker],
     a_database_that_exits_with_0_on_its_signal_runs_again_after_a_whole_or_a_broken_off_stop: [Compose, Docker],
 }
@@ -82,6 +83,40 @@ fn services_stop_in_the_reverse_order_of_their_dependencies() {
     until_log_has(&cluster, 6);
     assert!(cluster.signal("TERM").success(), "{}", cluster.output());
     assert_eq!(log(&cluster)[6..], ["worker-exits", "queue-exits"]);
+}
+
+/// Starts a second machine, which shares the Engine.
+fn join(cluster: &Cluster, docker: &Docker) -> Cluster {
+    let arguments = ["--name", &docker.node, "--docker", docker.socket()];
+    let member = cluster.joined(&machines::token(cluster), &arguments);
+    cluster.until_ready(&format!("node/{}", docker.node));
+    member
+}
+
+/// Returns the pod of a [`service`] on one node.
+fn pod_on(cluster: &Cluster, docker: &Docker, name: &str, exit_seconds: u32) -> Value {
+    let mount = json!({"name": "files", "mountPath": "/files"});
+    let command = &service(name, exit_seconds)["command"];
+    let files = json!({"path": cluster.path("files"), "type": "DirectoryOrCreate"});
+    json!({"spec": {
+        "nodeName": docker.node,
+        "terminationGracePeriodSeconds": 90,
+        "volumes": [{"name": "files", "hostPath": files}],
+        "containers": [{"name": "main", "image": IMAGE, "imagePullPolicy": "Never", "command": command, "volumeMounts": [mount]}],
+    }})
+}
+
+fn a_removal_waits_until_a_bind_mount_is_saved() {
+    let [first, second] = [Docker::new(), Docker::new()];
+    let cluster = cluster_on(&first);
+    let _leaving = join(&cluster, &second);
+    cluster.create("pod/db", pod_on(&cluster, &second, "db", 3));
+    until_log_has(&cluster, 1);
+
+    let removal = coracle(&cluster, &format!("members remove {}", second.node));
+    assert!(removal.stderr.contains("up to 90 s"), "{removal:?}");
+    removal.ok();
+    assert_eq!(log(&cluster), ["db", "db-exits"]);
 }
 
 fn a_deleted_database_exits_before_its_successor_starts() {

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use crate::typed::{Pod, seconds};
+
 /// The most time that a node spends on its pods with data. Each gets its own grace period within
 /// that time. It covers what databases ask for, and keeps a tenant from blocking a stop for ever.
 pub const SHUTDOWN_GRACE_MAX: Duration = Duration::from_mins(30);
@@ -20,3 +22,9 @@ pub const REMAINING_PODS_TIME_MAX: Duration = Duration::from_secs(30);
 /// The most time that a member's whole stop takes. The limits of its other steps add up to less
 /// than the five minutes that this adds.
 pub const STOP_TIME_MAX: Duration = SHUTDOWN_GRACE_MAX.saturating_add(Duration::from_mins(5));
+
+/// Returns how long a pod with data has to exit when its node stops or leaves the cluster.
+pub fn grace_with_data(pod: Pod<'_>) -> Duration {
+    let grace = pod.spec().termination_grace_period_seconds();
+    seconds(grace.unwrap_or_default()).min(SHUTDOWN_GRACE_MAX)
+}

@@ -328,7 +328,9 @@ async fn remove(id: u64, selector: &ClusterSelector, yes: bool) -> Result<()> {
         if must_ask && !yes && !terminal::confirm(&format!("Remove member {id} permanently?")) {
             bail!("nothing was done; pass --yes to remove the member without confirmation");
         }
-        if let Err(error) = drain::drain(&connection, &member.name, &copies.movable).await {
+        if member.is_running()
+            && let Err(error) = drain::drain(&connection, &member.name).await
+        {
             note(&format!(
                 "The member's pods may lose what they have not saved: {error:#}"
             ));

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{claim_attribute, claim_of, claims_of};
-use coracle_api::typed::{Pod, seconds};
-use coracle_api::workload::shutdown::SHUTDOWN_GRACE_MAX;
+use coracle_api::typed::Pod;
+use coracle_api::workload::shutdown::grace_with_data;
 use coracle_api::{Object, ObjectKey};
 use coracle_runtime::Exit;
 use coracle_store::View;
@@ -133,9 +133,7 @@ pub fn was_killed(view: &View, key: &ObjectKey) -> bool {
 }
 
 fn grace_of(pod: &Object) -> Duration {
-    let pod = pod.value(None);
-    let grace = Pod(&pod).spec().termination_grace_period_seconds();
-    seconds(grace.unwrap_or_default()).min(SHUTDOWN_GRACE_MAX)
+    grace_with_data(Pod(&pod.value(None)))
 }
 
 fn is_running(pod: &Object) -> bool {

@@ -1,34 +1,34 @@
-//! Moves the pods with replicated claims off a running member before its removal. A removed member
-//! can no longer commit anything, so what its pods save on exit would be lost.
+//! Stops the pods with data on a running member before its removal. A removed member kills its pods
+//! and can no longer commit anything, so what they save on exit would be lost.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coracle_api::storage::claim_name;
-use coracle_api::typed::{ObjectList, Pod};
+use coracle_api::ObjectKey;
+use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::storage::data::PodData;
+use coracle_api::typed::{AnyObject, ObjectList, Pod};
+use coracle_api::workload::shutdown::grace_with_data;
 use http::Method;
 use serde_json::{Value, json};
 
 use crate::connection::{Connection, encode, parse_json};
 use crate::terminal::note;
 
-/// How long the pods have to exit: Kubernetes' default grace period, and a margin. A stolen machine
-/// must not be able to delay its removal for longer.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(35);
+/// How long the node has to report the exits, after the longest grace period. A stolen machine must
+/// not be able to delay its removal for longer.
+const REPORT_WAIT: Duration = Duration::from_secs(15);
 
-/// Cordons the node, deletes its pods that use one of the claims, and waits for them to exit. Each
-/// claim is `NAMESPACE/NAME`.
-pub(super) async fn drain(connection: &Connection, node: &str, claims: &[String]) -> Result<()> {
-    if claims.is_empty() {
+/// Cordons the node, deletes its pods with data, and waits for them to exit.
+pub(super) async fn drain(connection: &Connection, node: &str) -> Result<()> {
+    let pods = pods_with_data(connection, node).await?;
+    let Some(grace) = pods.iter().map(|pod| grace_with_data(Pod(pod))).max() else {
         return Ok(());
-    }
-    let pods = pods_using(connection, node, claims).await?;
-    if pods.is_empty() {
-        return Ok(());
-    }
+    };
     note(&format!(
-        "Cordoning {node} and stopping its pods with replicated claims, so that they can save their data. \
-         If the member stays after all: kubectl uncordon {node}"
+        "Cordoning {node} and stopping its pods with data, which have up to {} s to save it. \
+         If the member stays after all: kubectl uncordon {node}",
+        grace.as_secs()
     ));
     let path = format!("/api/v1/nodes/{}", encode(node));
     let cordon = json!({"spec": {"unschedulable": true}});
@@ -51,10 +51,11 @@ pub(super) async fn drain(connection: &Connection, node: &str, claims: &[String]
     };
     let have_exited = |active: &[Value]| !active.iter().any(was_deleted);
     let list = active_pods(node);
+    let timeout = grace + REPORT_WAIT;
     ensure!(
-        connection.until(&list, EXIT_TIMEOUT, have_exited).await?,
+        connection.until(&list, timeout, have_exited).await?,
         "some have not exited within {} s",
-        EXIT_TIMEOUT.as_secs()
+        timeout.as_secs()
     );
     Ok(())
 }
@@ -67,20 +68,22 @@ fn active_pods(node: &str) -> String {
     format!("/api/v1/pods?fieldSelector={selector}")
 }
 
-async fn pods_using(connection: &Connection, node: &str, claims: &[String]) -> Result<Vec<Value>> {
-    let list = connection.get(&active_pods(node)).await?;
-    let uses_claim = |pod: &&Value| {
-        let metadata = Pod(pod).metadata();
-        let volumes = Pod(pod).spec().volumes();
-        let mut names = volumes.filter_map(|volume| claim_name(metadata.name(), volume));
-        names.any(|name| claims.contains(&format!("{}/{name}", metadata.namespace())))
+async fn pods_with_data(connection: &Connection, node: &str) -> Result<Vec<Value>> {
+    let pods = connection.get(&active_pods(node)).await?;
+    let claims = connection.get("/api/v1/persistentvolumeclaims").await?;
+    let volumes = connection.get("/api/v1/persistentvolumes").await?;
+    let lookup = |key: &ObjectKey| {
+        let is_volume = key.resource == PERSISTENT_VOLUMES;
+        let list = if is_volume { &volumes } else { &claims };
+        let found = ObjectList(list).items().iter().find(|object| {
+            let metadata = AnyObject(object).metadata();
+            metadata.name() == &*key.name && metadata.namespace() == &*key.namespace
+        });
+        found.cloned()
     };
-    Ok(ObjectList(&list)
-        .items()
-        .iter()
-        .filter(uses_claim)
-        .cloned()
-        .collect())
+    let has_data = |pod: &&Value| PodData::of(Pod(pod), lookup).needs_orderly_exit();
+    let pods = ObjectList(&pods).items().iter();
+    Ok(pods.filter(has_data).cloned().collect())
 }
 
 async fn delete(connection: &Connection, pod: Pod<'_>) -> Result<()> {

@@ -237,8 +237,6 @@ fn only_survivor(volume: &Inspected) -> Result<String> {
 /// What the removal of a member does to the replicated claims that have a copy on its node.
 #[derive(Debug, Default)]
 pub(crate) struct Removal {
-    /// The claims that another node can take over from the running member.
-    pub(crate) movable: Vec<String>,
     /// The claims that have no other copy.
     last_copies: Vec<String>,
     /// The claims that lose their majority, or already have none.
@@ -260,9 +258,6 @@ impl Removal {
             let can_release = member.is_running()
                 && volume.is_available()
                 && candidates.iter().any(|copy| copy.node != node);
-            if can_release {
-                removal.movable.push(volume.title.clone());
-            }
             let is_last = volume.placement.copies.iter().all(|it| it.node == node);
             volume.observed.nodes.remove(node);
             if is_last {
