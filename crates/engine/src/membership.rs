@@ -14,5 +14,6 @@ pub mod removed_node;
 pub mod role_change;
 pub mod shared_address;
 pub(crate) mod small_members;
+pub mod stop_order;
 
 pub use peer_table::{HandshakeResponse, PeerTable, Rejection, Verdict};

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::annotations::compose::ServiceName;
 use coracle_api::{Request, Response, Uid};
 use coracle_base::{Collect as _, Rng};
 use coracle_credentials::keyring::Keyring;
@@ -160,9 +161,10 @@ impl Nodes {
         self.end_pauses(node);
         let mut log_at = Instant::now() + SLOW_EXIT;
         loop {
-            let (reply, answer) = oneshot::channel();
-            let _ = queue.send(NodeMessage::StopPods(node.into(), scope, reply));
-            let ShutdownProgress { remaining, killed } = match timeout(ANSWER_WAIT, answer).await {
+            let answer = progress_after(&queue, node, Input::Shutdown(scope));
+            let ShutdownProgress {
+                remaining, killed, ..
+            } = match timeout(ANSWER_WAIT, answer).await {
                 Ok(Ok(progress)) => progress,
                 // A loop that has ended drops the message.
                 Ok(Err(_)) => return Vec::new(),
@@ -180,6 +182,19 @@ impl Nodes {
             }
             tokio::time::sleep(STOP_POLL).await;
         }
+    }
+
+    /// Tells a node which services the pods on other nodes still need, and returns those that its own
+    /// need. Returns `None` if the node has not begun to stop its pods.
+    pub async fn hold_services(
+        &self,
+        node: &str,
+        held: Vec<ServiceName>,
+    ) -> Option<Vec<ServiceName>> {
+        let queue = self.loops.read().get(node).cloned()?;
+        let input = Input::HoldServices(held.into_iter().collect_set());
+        let progress = progress_after(&queue, node, input).await.ok()?;
+        Some(progress.needed?.into_iter().collect())
     }
 
     /// Like [`Self::stop_pods`], for all nodes of this process.
@@ -249,8 +264,18 @@ pub enum NodeMessage {
     Join(Box<NewNode>),
     /// An input for the set.
     Input(NodeSetInput),
-    /// Begins the shutdown of a real node's pods, unless it has begun, and asks for its progress.
-    StopPods(Arc<str>, ShutdownScope, oneshot::Sender<ShutdownProgress>),
+    /// Gives a real node an input about the shutdown of its pods, and asks for its progress.
+    StopPods(Arc<str>, Input, oneshot::Sender<ShutdownProgress>),
+}
+
+fn progress_after(
+    queue: &mpsc::UnboundedSender<NodeMessage>,
+    node: &str,
+    input: Input,
+) -> oneshot::Receiver<ShutdownProgress> {
+    let (reply, answer) = oneshot::channel();
+    let _ = queue.send(NodeMessage::StopPods(node.into(), input, reply));
+    answer
 }
 
 impl NodeMessage {
@@ -417,8 +442,8 @@ impl NodeLoop {
                 messages = self.messages.recv() => match messages? {
                     NodeMessage::Join(joining) => self.join(*joining),
                     NodeMessage::Input(input) => self.step(input),
-                    NodeMessage::StopPods(node, scope, reply) => {
-                        self.step(NodeSetInput::Agent(Arc::clone(&node), Input::Shutdown(scope)));
+                    NodeMessage::StopPods(node, input, reply) => {
+                        self.step(NodeSetInput::Agent(Arc::clone(&node), input));
                         // The caller may have given up.
                         let _ = reply.send(self.set.shutdown_progress(&node));
                     }

@@ -336,6 +336,7 @@ impl NodeAgent {
             Input::Response(id, response) => self.handle_response(now, id, &response, out),
             Input::AnnounceStop => self.node.announce_stop(),
             Input::Shutdown(scope) => self.pods.shut_down(scope, &context),
+            Input::HoldServices(services) => self.pods.shutdown.hold(services, now.mono),
             Input::Tick => {}
         }
     }

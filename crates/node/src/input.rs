@@ -1,8 +1,10 @@
 //! The inputs of a node agent.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_api::annotations::compose::ServiceName;
 use coracle_api::{GroupResource, Response, Uid, WatchEvent};
 use coracle_runtime::{Resolver, RuntimeEvent};
 use serde::{Deserialize, Serialize};
@@ -75,6 +77,9 @@ pub enum Input {
     /// pods. Keep stepping it, and keep the volumes and the network available, until
     /// [`crate::NodeAgent::has_stopped_pods`]. Send a scope with data before [`ShutdownScope::All`].
     Shutdown(ShutdownScope),
+    /// The Compose services that pods on other nodes still need. A shutdown signals none of them
+    /// until a later set lacks it, or [`coracle_api::workload::shutdown::HOLD_TIME`] has passed.
+    HoldServices(BTreeSet<ServiceName>),
     /// Time has passed. Send this at [`crate::NodeAgent::next_wakeup`], and once right after
     /// creating the agent.
     Tick,

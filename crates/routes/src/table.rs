@@ -370,6 +370,21 @@ routes! {
         consistency: Consistency::Local,
         is_served_by_workers: true,
     }
+    /// Keeps Compose services running during a stop, for the pods of other members.
+    ///
+    /// The member that shuts the cluster down repeats this, because it lasts for 30 seconds.
+    HoldServices: POST "/shutdown/hold" ((), Json<HeldServices>) -> Json<NeededServices> {
+        consistency: Consistency::Local,
+        is_served_by_workers: true,
+        body_bytes_max: Some(JSON_BYTES_MAX),
+    }
+    /// Terminates all of this member's pods, once those of all members have saved.
+    ///
+    /// The process then stops on a request to shut down, or after 35 minutes.
+    StopPods: POST "/shutdown/pods" ((), NoBody) -> Json<StopReport> {
+        consistency: Consistency::Local,
+        is_served_by_workers: true,
+    }
 
     // Joining
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use coracle_api::annotations::compose::{DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL};
 use serde_json::{Value, json};
 
 use super::container_data::{APPLY, cluster_on, coracle};
@@ -11,6 +12,7 @@ use crate::tests;
 tests! {
     down_lets_a_bind_mount_be_saved_and_fails_if_it_has_to_kill: [Compose, Docker],
     services_stop_in_the_reverse_order_of_their_dependencies: [Compose, Docker],
+    down_all_keeps_that_order_across_machines: [Docker, Members(2)],
     a_removal_waits_until_a_bind_mount_is_saved: [Docker, Members(2)],
     a_deleted_database_exits_before_its_successor_starts: [Compose, Docker],
     a_database_that_exits_with_0_on_its_signal_runs_again_after_a_whole_or_a_broken_off_stop: [Compose, Docker],
@@ -104,6 +106,26 @@ fn pod_on(cluster: &Cluster, docker: &Docker, name: &str, exit_seconds: u32) -> 
         "volumes": [{"name": "files", "hostPath": files}],
         "containers": [{"name": "main", "image": IMAGE, "imagePullPolicy": "Never", "command": command, "volumeMounts": [mount]}],
     }})
+}
+
+fn down_all_keeps_that_order_across_machines() {
+    let [first, second] = [Docker::new(), Docker::new()];
+    let cluster = cluster_on(&first);
+    let _other = join(&cluster, &second);
+    for (name, docker, exit_seconds, dependencies) in [
+        ("db", &first, 0, ""),
+        ("api", &second, 1, "db"),
+        ("web", &first, 3, "api,db"),
+    ] {
+        let mut pod = pod_on(&cluster, docker, name, exit_seconds);
+        let labels = json!({PROJECT_LABEL: "shop", SERVICE_LABEL: name});
+        pod["metadata"] = json!({"labels": labels, "annotations": {DEPENDS_ON: dependencies}});
+        cluster.create(&format!("pod/{name}"), pod);
+    }
+    until_log_has(&cluster, 3);
+
+    coracle(&cluster, "down --all").ok();
+    assert_eq!(log(&cluster)[3..], ["web-exits", "api-exits", "db-exits"]);
 }
 
 fn a_removal_waits_until_a_bind_mount_is_saved() {

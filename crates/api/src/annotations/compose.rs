@@ -25,13 +25,16 @@ pub const HOST_NAMES: &str = "coracle.dev/host-names";
 pub const ALL_PORTS: &str = "coracle.dev/all-ports";
 
 /// The most names that are read from [`DEPENDS_ON`], because a node keeps them during its stop.
-const DEPENDENCIES_MAX: usize = 256;
+pub const DEPENDENCIES_MAX: usize = 256;
 
 /// Identifies a Compose service within the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ServiceName {
+    /// The namespace of its pods.
     namespace: String,
+    /// The name of its Compose project.
     project: String,
+    /// Its name within the project.
     name: String,
 }
 

@@ -16,7 +16,11 @@ pub const SHUTDOWN_GRACE_MAX: Duration = Duration::from_mins(30);
 /// job, and many programs ignore the signal and use all the time that they get.
 pub const GRACE_WITHOUT_DATA_MAX: Duration = Duration::from_secs(10);
 
-/// The most time that a node spends on the remaining pods, which may stop one after another.
+/// How long a node holds back a service for pods on other nodes, unless the request is repeated.
+/// The member that stops the cluster may itself be killed.
+pub const HOLD_TIME: Duration = Duration::from_secs(30);
+
+/// The most time that a node spends on the remaining pods.
 pub const REMAINING_PODS_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The most time that a member's whole stop takes. The limits of its other steps add up to less

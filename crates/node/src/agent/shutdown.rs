@@ -3,7 +3,8 @@
 //!
 //! The pods with data go first, because the time for a stop may be short, and the others keep
 //! serving meanwhile. A pod of a Compose service is signaled only after the pods that depend on it
-//! have exited, so those are taken along even if they have no data.
+//! have exited, so those are taken along even if they have no data. When the whole cluster stops,
+//! the node is told which of its services the pods on other nodes still need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use coracle_api::annotations::compose::ServiceName;
 use coracle_api::storage::data::{DataVolume, PodData, Source};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, Pod};
 use coracle_api::workload::shutdown::{
-    GRACE_WITHOUT_DATA_MAX, REMAINING_PODS_TIME_MAX, SHUTDOWN_GRACE_MAX,
+    GRACE_WITHOUT_DATA_MAX, HOLD_TIME, REMAINING_PODS_TIME_MAX, SHUTDOWN_GRACE_MAX,
 };
 use coracle_api::{ObjectKey, Uid};
 use coracle_base::{Collect as _, Instant};
@@ -45,6 +46,8 @@ pub struct ShutdownProgress {
     pub remaining: Vec<ObjectKey>,
     /// The pods that write data, and have not exited by themselves in their time.
     pub killed: Vec<ObjectKey>,
+    /// The services that the remaining pods depend on. `None` until the shutdown has begun.
+    pub needed: Option<BTreeSet<ServiceName>>,
 }
 
 #[derive(Debug)]
@@ -56,6 +59,9 @@ pub(super) struct Shutdown {
     remaining: BTreeMap<Uid, Leaving>,
     killed: Vec<ObjectKey>,
     has_signaled: bool,
+    /// The services that pods on other nodes need, until `held_until`.
+    held: BTreeSet<ServiceName>,
+    held_until: Instant,
 }
 
 /// A pod that the shutdown has yet to terminate, or is waiting for.
@@ -80,6 +86,8 @@ impl Shutdown {
             remaining: BTreeMap::new(),
             killed: Vec::new(),
             has_signaled: false,
+            held: BTreeSet::new(),
+            held_until: Instant::ZERO,
         }
     }
 
@@ -97,7 +105,9 @@ impl Shutdown {
     }
 
     pub(super) fn progress(&self) -> ShutdownProgress {
+        let needed = || self.needed().into_iter().cloned().collect_set();
         ShutdownProgress {
+            needed: self.has_begun().then(needed),
             remaining: self.remaining.values().map(|pod| pod.key.clone()).collect(),
             killed: self.killed.clone(),
         }
@@ -105,8 +115,16 @@ impl Shutdown {
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         let pods = self.remaining.values();
+        let release = (!self.held.is_empty()).then_some(self.held_until);
         pods.map(|pod| pod.abandon_at.unwrap_or(self.deadline))
+            .chain(release)
             .min()
+    }
+
+    /// Replaces the services that must wait for pods on other nodes.
+    pub(super) fn hold(&mut self, services: BTreeSet<ServiceName>, now: Instant) {
+        self.held = services;
+        self.held_until = now + HOLD_TIME;
     }
 
     /// Adds the pods of a scope. Repeating a request changes nothing.
@@ -125,25 +143,15 @@ impl Shutdown {
             self.deadline = deadline;
         }
 
-        let mut candidates = Vec::new();
         for (uid, worker) in workers {
             if worker.is_shut_down() || self.remaining.contains_key(uid) {
                 continue;
             }
             let pod = Leaving::new(worker, scope, &context.shared.objects);
+            // What it depends on may have data, here or on another node.
+            let goes_now = scope == ShutdownScope::All || !pod.dependencies.is_empty();
             // Libraries have no program that could act on a signal, and a host may have thousands.
-            if pod.has_data || !worker.pod().has_only_libraries() {
-                candidates.push((uid, pod));
-            }
-        }
-        let with_data = candidates.iter().filter(|(_, pod)| pod.has_data);
-        let services_with_data: BTreeSet<ServiceName> = with_data
-            .filter_map(|(_, pod)| pod.service.clone())
-            .collect_set();
-        for (uid, pod) in candidates {
-            let mut dependencies = pod.dependencies.iter();
-            let goes_before_data = dependencies.any(|it| services_with_data.contains(it));
-            if scope == ShutdownScope::All || pod.has_data || goes_before_data {
+            if pod.has_data || (goes_now && !worker.pod().has_only_libraries()) {
                 self.remaining.insert(uid.clone(), pod);
             }
         }
@@ -152,6 +160,9 @@ impl Shutdown {
     /// Terminates the pods whose turn has come, and returns them.
     pub(super) fn advance(&mut self, workers: &mut Workers, context: &mut Context<'_>) -> Vec<Uid> {
         let now = context.now.mono;
+        if now >= self.held_until {
+            self.held.clear();
+        }
         let mut terminated = Vec::new();
         // A pod without a running container is done at once, which may give another its turn.
         loop {
@@ -191,19 +202,26 @@ impl Shutdown {
         });
     }
 
+    fn needed(&self) -> BTreeSet<&ServiceName> {
+        let pods = self.remaining.values();
+        pods.flat_map(|pod| &pod.dependencies).collect_set()
+    }
+
     fn next_to_terminate(&self, now: Instant) -> Vec<Uid> {
-        let needed: BTreeSet<&ServiceName> = self
-            .remaining
-            .values()
-            .flat_map(|pod| &pod.dependencies)
-            .collect_set();
+        let needed = self.needed();
         let is_needed = |pod: &Leaving| pod.service.as_ref().is_some_and(|it| needed.contains(it));
+        let is_held = |pod: &Leaving| {
+            pod.service
+                .as_ref()
+                .is_some_and(|it| self.held.contains(it))
+        };
         // No Compose file has a cycle, but anyone can write the annotation.
         let has_cycle = self.remaining.values().all(is_needed);
-        let ignores_order = has_cycle || now >= self.deadline;
+        let must_wait = |pod: &Leaving| is_held(pod) || (is_needed(pod) && !has_cycle);
+        let is_late = now >= self.deadline;
         self.remaining
             .iter()
-            .filter(|(_, pod)| pod.abandon_at.is_none() && (ignores_order || !is_needed(pod)))
+            .filter(|(_, pod)| pod.abandon_at.is_none() && (is_late || !must_wait(pod)))
             .map(|(uid, _)| uid.clone())
             .collect()
     }

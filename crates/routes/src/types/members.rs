@@ -1,5 +1,6 @@
 //! The members of a cluster.
 
+use coracle_api::annotations::compose::ServiceName;
 use coracle_engine::Wants;
 use coracle_raft::{Membership, Role, Status};
 use coracle_why::WorkloadRisk;
@@ -128,6 +129,22 @@ pub struct StopReport {
     pub problems: Vec<String>,
     /// Messages about pods that had nowhere to go, and about the end of the majority.
     pub warnings: Vec<String>,
+}
+
+/// The Compose services that a stopping member must not signal yet.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HeldServices {
+    /// Those that pods on other members still depend on. They replace the earlier ones.
+    pub held: Vec<ServiceName>,
+}
+
+/// The Compose services that the remaining pods of a stopping member depend on.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NeededServices {
+    /// It is absent until the member has begun to stop its pods.
+    pub needed: Option<Vec<ServiceName>>,
 }
 
 /// Names the member that would stop.

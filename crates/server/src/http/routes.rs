@@ -525,6 +525,12 @@ impl<'a> Incoming<'a> {
                 reply(PrepareClusterShutdown, &report)
             }
             RouteId::SaveClaims => reply(SaveClaims, &admin::stop(server, user).save().await?),
+            RouteId::HoldServices => {
+                let request = decode(HoldServices, bytes)?;
+                let needed = admin::stop(server, user).hold(request).await;
+                reply(HoldServices, &needed)
+            }
+            RouteId::StopPods => reply(StopPods, &admin::stop(server, user).stop_pods().await?),
 
             RouteId::GetCa => {
                 let certificate = server.api.keyring.identity().ca.certificate.clone();

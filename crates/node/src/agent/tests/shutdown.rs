@@ -1,7 +1,8 @@
 //! The stop of a node, and a pod that follows another on the same data.
 
-use coracle_api::annotations::compose::{DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL};
-use coracle_api::workload::shutdown::{GRACE_WITHOUT_DATA_MAX, SHUTDOWN_GRACE_MAX};
+use coracle_api::annotations::compose::{DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL, ServiceName};
+use coracle_api::typed::Pod;
+use coracle_api::workload::shutdown::{GRACE_WITHOUT_DATA_MAX, HOLD_TIME, SHUTDOWN_GRACE_MAX};
 use expect_test::expect;
 use serde_json::{Value, json};
 
@@ -119,6 +120,27 @@ fn a_service_is_signaled_after_those_that_depend_on_it_have_exited() {
         h.advance(secs(4));
     }
     assert_eq!(h.running(), 1);
+}
+
+#[test]
+fn a_service_that_another_node_needs_runs_until_it_is_released_or_no_longer_held() {
+    let mut h = node(Some(1));
+    let pods = ["db", "queue"].map(|name| as_service(writer(name, bind_mount(), 30), ""));
+    let [db, queue] = pods.clone().map(|mut pod| {
+        pod["metadata"]["namespace"] = "default".into();
+        ServiceName::of(Pod(&pod)).unwrap()
+    });
+    start(&mut h, pods);
+
+    h.step(Input::HoldServices([db.clone(), queue].into()));
+    h.step(Input::Shutdown(ShutdownScope::Data));
+    h.advance(secs(5));
+    assert_eq!(h.running(), 2);
+    h.step(Input::HoldServices([db].into()));
+    h.advance(HOLD_TIME);
+    assert_eq!(h.remaining_pods(), ["db"]);
+    h.advance(secs(2));
+    assert!(h.has_stopped_pods() && h.killed_pods().is_empty());
 }
 
 #[test]
