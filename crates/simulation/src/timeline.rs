@@ -3,7 +3,6 @@
 mod exchanges;
 mod html;
 mod rows;
-mod suspects;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -335,7 +334,7 @@ impl Timeline {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::rows::{LINES_AFTER_FAULT, LINES_AT_END};
+    use super::rows::{LINES_AT_END, ROWS_AFTER_FAULT, ROWS_BEFORE_FAULT};
     use super::*;
 
     fn moment(time: Duration) -> Moment {
@@ -389,17 +388,19 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_excerpt_keeps_every_fault_what_follows_it_and_the_end() {
+    fn an_excerpt_keeps_every_fault_what_surrounds_it_and_the_end() {
         let word = |number: u64| ["tick", "tock"][number as usize % 2];
         let entries = (0..1_000).map(|number| output(1_000 + number * 10, "db-0", word(number)));
         let timeline = timeline("crash db-1 at 2s", entries.collect());
         let excerpt = timeline.text(Detail::Excerpt);
         let lines: Vec<&str> = excerpt.lines().map(str::trim).collect();
-        assert_eq!(lines[1], "... 200 lines omitted");
-        assert_eq!(lines[2], "2.000s  FAULT > crash db-1");
-        assert_eq!(lines[3], "2.000s  db-0  | tick");
-        assert_eq!(lines[3 + LINES_AFTER_FAULT], "... 766 lines omitted");
-        assert_eq!(lines.len(), 4 + LINES_AFTER_FAULT + LINES_AT_END);
+        let fault = 2 + ROWS_BEFORE_FAULT;
+        let gap = fault + 1 + ROWS_AFTER_FAULT;
+        assert_eq!(lines[1], "... 160 lines omitted");
+        assert_eq!(lines[fault], "2.000s  FAULT > crash db-1");
+        assert_eq!(lines[fault + 1], "2.000s  db-0  | tick");
+        assert_eq!(lines[gap], "... 690 lines omitted");
+        assert_eq!(lines.len(), gap + 1 + LINES_AT_END);
         assert_eq!(timeline.text(Detail::Everything).lines().count(), 1_002);
     }
 

@@ -60,15 +60,40 @@ fn a_lost_response_reveals_a_double_charge_whose_report_has_both_requests_and_re
     assert_eq!(found.plan().faults().len(), 1, "{found}");
     let report = found.to_string();
     assert!(report.contains(concat!("\n  at ", file!())), "{report}");
-    assert!(report.contains(" calls omitted"), "{report}");
-    let (before, after) = report.split_once(" (like #").expect(&report);
-    let (_, order) = before.rsplit_once(' ').unwrap();
-    let (number, _) = after.split_once(')').unwrap();
-    let original = format!("#{number} POST /charges {order} from the host");
-    assert!(before.contains(&original), "{report}");
+    let is_repeated = |rest: &str| {
+        let order = rest.split('"').next().unwrap();
+        let request = format!("POST /charges \"{order}\" from the host");
+        report.matches(&request).count() > 1
+    };
+    let mut requests = report.split("POST /charges \"").skip(1);
+    assert!(requests.any(is_repeated), "{report}");
 
     assert!(!report.contains("warning"), "{report}");
     assert_eq!(finding(simulation().seed(found.seed())).to_string(), report);
+}
+
+#[test]
+fn a_response_to_a_process_that_has_crashed_is_shown_as_lost() {
+    let shop = async |context: Context| {
+        // Without faults, this charge is made after time zero, and confirmed a moment later.
+        sleep(Duration::from_secs(3)).await;
+        let request = http::Request::post(URL).body(String::new()).unwrap();
+        context.http_client().fetch(request).await.unwrap();
+        context.termination().await;
+    };
+    let cluster = Cluster::builder().members(1);
+    let cluster = cluster.function("db", payments).function("shop", shop);
+    let manifest = format!("{DATABASE}---{}", DATABASE.replace("db", "shop"));
+    let plan = "crash shop at 0s on receipt 1 of db".parse().unwrap();
+    let simulation = Simulation::new(cluster, manifest).duration(Duration::from_secs(5));
+    let summary = simulation.seed(1).plan(plan).run().unwrap();
+    let timeline = summary.last_run(Detail::Excerpt);
+    for response in [
+        "misses 200 \"charged\" for #1 POST /charges",
+        "gets 200 \"charged\" for #2 POST /charges",
+    ] {
+        assert!(timeline.contains(response), "{timeline}");
+    }
 }
 
 #[test]

@@ -70,12 +70,7 @@ fn without_unique_titles_the_sample_prints_one_report_with_both_inserts() {
         1,
         "{report}"
     );
-    for part in [
-        "guide_sample.rs:",
-        "smallest plan: ",
-        "(like #",
-        "replay: add `.seed(",
-    ] {
+    for part in ["guide_sample.rs:", "smallest plan: ", "replay: add `.seed("] {
         assert!(report.contains(part), "{part}: {report}");
     }
     assert!(!report.contains("warning"), "{report}");

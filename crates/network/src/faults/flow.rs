@@ -1,6 +1,7 @@
 //! Relays a flow of datagrams through the model in `udp.rs`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use coracle_runtime::ByteStream;
@@ -29,10 +30,11 @@ impl NetworkFaults {
         let replies = datagrams(from_server);
         let faults = Arc::clone(self);
         self.spawn(async move {
+            let has_closed = AtomicBool::new(false);
             tokio::select! {
                 biased;
-                () = carry(&faults, path.route(Side::Client), requests, to_server) => {}
-                () = carry(&faults, path.route(Side::Server), replies, to_client) => {}
+                () = carry(&faults, path.route(Side::Client), requests, to_server, &has_closed) => {}
+                () = carry(&faults, path.route(Side::Server), replies, to_client, &has_closed) => {}
             }
         });
         Box::pin(theirs.compat())
@@ -47,12 +49,14 @@ fn datagrams(sender: ReadHalf<Compat<ByteStream>>) -> BoxStream<'static, Bytes> 
     }))
 }
 
-/// Carries one direction, until the sender has closed and nothing is in flight.
+/// Carries one direction, until the sender has closed and nothing is in flight. Both directions
+/// share `has_closed`, which says whether either end has closed.
 fn carry<'a>(
     faults: &'a NetworkFaults,
     route: Route<'a>,
     mut sent: BoxStream<'static, Bytes>,
     mut receiver: WriteHalf<Compat<ByteStream>>,
+    has_closed: &'a AtomicBool,
 ) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let mut in_flight = InFlight::default();
@@ -65,10 +69,15 @@ fn carry<'a>(
                     Some(datagram) => {
                         in_flight.send(faults.now(), datagram, route, &mut faults.rules.lock());
                     }
-                    None => is_open = false,
+                    None => {
+                        is_open = false;
+                        in_flight.is_receiver_gone |= has_closed.swap(true, Ordering::Relaxed);
+                    }
                 },
                 () = faults.wake_at(due) => {}
             }
+            // While the sender is open, only the receiver can have closed.
+            in_flight.is_receiver_gone |= is_open && has_closed.load(Ordering::Relaxed);
             let arrived = in_flight.receive(faults.now(), route, &faults.rules.lock());
             for datagram in arrived {
                 // If the receiver has closed, the other direction ends the flow.

@@ -382,7 +382,9 @@ impl Connection {
                 self.reset();
                 break;
             }
-            if let Some(packet) = segment.arriving(now, number) {
+            if let Some(mut packet) = segment.arriving(now, number) {
+                // No program reads what arrives for a socket that is gone, as after a crash.
+                packet.is_lost = self.socket(sender.other()).state != State::Open;
                 rules.report(route, packet);
                 self.last_sender = Some(sender);
             }

@@ -49,6 +49,8 @@ pub(super) struct InFlight {
     next_number: u64,
     /// The datagram that the next one overtakes, unless it has arrived by then.
     waiting: Option<Arrival>,
+    /// Whether the receiver's socket is gone, as after a crash.
+    pub(super) is_receiver_gone: bool,
 }
 
 impl InFlight {
@@ -92,7 +94,7 @@ impl InFlight {
             && let Some(datagram) = self.remove(first)
         {
             // A partition also catches what was sent before it began.
-            let is_lost = rules.is_cut(route);
+            let is_lost = rules.is_cut(route) || self.is_receiver_gone;
             let packet = Packet {
                 is_lost,
                 ..datagram.arriving(now)
@@ -156,6 +158,13 @@ mod tests {
         let arrived = in_flight.receive(later, path().route(Side::Client), &rules(1, faults));
         assert_eq!(in_flight.bytes, 0);
         arrived.iter().map(|datagram| datagram[0]).collect()
+    }
+
+    #[test]
+    fn what_is_on_its_way_to_a_socket_that_is_gone_is_lost() {
+        let mut in_flight = sent("delay traffic from a to b by 1s", [vec![1]].into_iter());
+        in_flight.is_receiver_gone = true;
+        assert!(received(in_flight, &[]).is_empty());
     }
 
     fn numbers(fault: &str, count: u8) -> Vec<u8> {

@@ -17,48 +17,26 @@ const HEADERS_MAX: usize = 100;
 /// The segments that arrive this soon after the first of a message share its row.
 const MERGE_WINDOW: Duration = Duration::from_millis(20);
 
-/// A request and its response.
-pub(super) struct Exchange<'a> {
-    /// The first segment of the request.
-    pub(super) request: &'a Message,
-    /// As in `#3 POST /orders`.
-    name: String,
-    pub(super) start: Moment,
-    /// When the last segment of the response arrived or was lost.
-    pub(super) end: Option<Moment>,
-    /// Whether it has a response that is neither lost nor a 5xx.
-    pub(super) has_succeeded: bool,
-    /// The index of the next exchange that asks for the same change.
-    pub(super) repetition: Option<usize>,
-}
-
 /// What a segment is to HTTP.
 pub(super) enum Part {
-    Row {
-        exchange: usize,
-        text: String,
-    },
+    Row(String),
     /// The row of an earlier segment stands for it.
     Merged,
 }
 
 #[derive(Default)]
-pub(super) struct Exchanges<'a> {
-    /// In the order of their requests.
-    pub(super) all: Vec<Exchange<'a>>,
+pub(super) struct Exchanges {
     /// The segments of other protocols have no entry.
     pub(super) parts: BTreeMap<Moment, Part>,
-    latest_by_connection: BTreeMap<u64, usize>,
-    latest_by_intent: BTreeMap<Intent, usize>,
+    request_count: usize,
+    latest_by_connection: BTreeMap<u64, Request>,
 }
 
-/// What a request asks for. It lacks the idempotency key, because a retry with a new key is a
-/// common bug.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Intent {
-    host: Option<String>,
-    method_and_path: String,
-    body: Vec<u8>,
+struct Request {
+    /// The requests of a run count from 1.
+    number: usize,
+    /// As in `#3 POST /orders`.
+    name: String,
 }
 
 #[derive(Clone, Copy)]
@@ -117,12 +95,12 @@ fn turns(observations: &[Observation]) -> Vec<Turn<'_>> {
     turns
 }
 
-impl<'a> Exchanges<'a> {
-    pub(super) fn of(observations: &'a [Observation]) -> Self {
+impl Exchanges {
+    pub(super) fn of(observations: &[Observation]) -> Self {
         let mut exchanges = Self::default();
         for turn in turns(observations) {
             let request = exchanges.add_request(&turn);
-            if let Some(text) = request.or_else(|| exchanges.add_response(&turn)) {
+            if let Some(text) = request.or_else(|| exchanges.response_text(&turn)) {
                 exchanges.add_parts(&turn, text);
             }
         }
@@ -130,7 +108,7 @@ impl<'a> Exchanges<'a> {
     }
 
     /// Returns the request's text, or `None` if the turn is no request.
-    fn add_request(&mut self, turn: &Turn<'a>) -> Option<String> {
+    fn add_request(&mut self, turn: &Turn<'_>) -> Option<String> {
         let contents = turn.contents();
         let mut headers = [EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
@@ -140,55 +118,35 @@ impl<'a> Exchanges<'a> {
         let method_and_path = format!("{method} {}", request.path?);
         let body = Body::of(&contents, head, request.headers);
 
-        let index = self.all.len();
-        let name = format!("#{} {method_and_path}", index + 1);
+        self.request_count += 1;
+        let number = self.request_count;
+        let name = format!("#{number} {method_and_path}");
         let mut words = vec![name.clone()];
         words.extend(body.text());
         words.extend(header(request.headers, "idempotency-key").map(|key| format!("(key {key})")));
-        let intent = Intent {
-            host: header(request.headers, "host"),
-            method_and_path,
-            body: body.start,
-        };
-        if !matches!(method, "GET" | "HEAD" | "OPTIONS")
-            && let Some(earlier) = self.latest_by_intent.insert(intent, index)
-        {
-            self.all[earlier].repetition = Some(index);
-            words.push(format!("(like #{})", earlier + 1));
-        }
-        self.latest_by_connection.insert(turn.connection, index);
-        self.all.push(Exchange {
-            request: turn.segments[0].message,
-            name,
-            start: turn.segments[0].moment,
-            end: None,
-            has_succeeded: false,
-            repetition: None,
-        });
+        self.latest_by_connection
+            .insert(turn.connection, Request { number, name });
         Some(words.join(" "))
     }
 
     /// Returns the response's text, or `None` if the turn is no response to a known request.
-    fn add_response(&mut self, turn: &Turn<'a>) -> Option<String> {
-        let exchange = &mut self.all[*self.latest_by_connection.get(&turn.connection)?];
+    fn response_text(&self, turn: &Turn<'_>) -> Option<String> {
+        let request = self.latest_by_connection.get(&turn.connection)?;
         let contents = turn.contents();
         let mut headers = [EMPTY_HEADER; HEADERS_MAX];
         let mut response = httparse::Response::new(&mut headers);
         let head = response.parse(&contents.head).ok()?;
         let status = response.code?;
 
-        let last = turn.segments.last()?;
-        exchange.end = Some(last.moment);
-        exchange.has_succeeded = status < 500 && !last.message.is_lost;
         let mut words = vec![status.to_string()];
         words.extend(Body::of(&contents, head, response.headers).text());
-        words.push(format!("for {}", exchange.name));
+        words.push(format!("for {}", request.name));
         Some(words.join(" "))
     }
 
     /// A segment that is late or lost keeps a row of its own, because that may explain the failure.
-    fn add_parts(&mut self, turn: &Turn<'a>, mut text: String) {
-        let exchange = self.latest_by_connection[&turn.connection];
+    fn add_parts(&mut self, turn: &Turn<'_>, mut text: String) {
+        let number = self.latest_by_connection[&turn.connection].number;
         let first = turn.segments[0];
         let mut is_whole = true;
         for Segment { moment, message } in &turn.segments[1..] {
@@ -197,16 +155,17 @@ impl<'a> Exchanges<'a> {
             let part = if is_whole {
                 Part::Merged
             } else {
-                let text = format!("more of #{}: {}", exchange + 1, raw_text(&message.contents));
-                Part::Row { exchange, text }
+                Part::Row(format!(
+                    "more of #{number}: {}",
+                    raw_text(&message.contents)
+                ))
             };
             self.parts.insert(*moment, part);
         }
         if !is_whole {
             text.insert_str(0, "the start of ");
         }
-        self.parts
-            .insert(first.moment, Part::Row { exchange, text });
+        self.parts.insert(first.moment, Part::Row(text));
     }
 }
 

@@ -12,22 +12,18 @@ use coracle_runtime::activity::StoreCall;
 use coracle_why::line;
 
 use super::Timeline;
-use super::rows::{Kind, Row, Selection, party};
+use super::rows::{Ending, Kind, Row, party};
 use crate::disruption::Disruption;
 use crate::plan::Plan;
 
 /// The lines that a page shows at its end, and the same for calls. Browsers get slow with more.
 const ROWS_AT_END: usize = 4_000;
-/// The lines that it shows after each earlier fault, and the calls before it.
-const ROWS_AT_FAULT: usize = 40;
 
 impl Timeline {
     pub(crate) fn html(&self, title: &str, plan: &Plan, replay: &str) -> String {
-        let rows = self.rows(Selection {
-            lines_after_fault: ROWS_AT_FAULT,
-            lines_at_end: ROWS_AT_END,
-            calls_before_fault: ROWS_AT_FAULT,
-            calls_at_end: ROWS_AT_END,
+        let rows = self.rows(Ending {
+            lines: ROWS_AT_END,
+            calls: ROWS_AT_END,
         });
         let diagram = Diagram::new(self, &rows);
         let mut faults = String::new();

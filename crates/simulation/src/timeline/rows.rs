@@ -13,40 +13,38 @@ use coracle_runtime::{FaultTarget, StoreMishap};
 use coracle_why::{line, pluralize};
 
 use super::exchanges::{Exchanges, Part, raw_text};
-use super::suspects::rows_of_suspects;
 use super::{Change, Moment, Observation, Observed, Timeline, pod_of};
 use crate::report::Detail;
 
-/// The number of lines that an excerpt shows after each fault or healing, and at the end.
-pub(super) const LINES_AFTER_FAULT: usize = 4;
+/// The number of rows that are shown before and after a fault begins, takes effect or is healed.
+/// More of them follow it, because that is where a program retries or recovers.
+pub(super) const ROWS_BEFORE_FAULT: usize = 40;
+pub(super) const ROWS_AFTER_FAULT: usize = 80;
+/// How many failures and losses after each fault or healing count as its effects. A lossy network
+/// would otherwise bring every row of a run near one.
+const EFFECTS_MAX: usize = 8;
+/// The number of lines that an excerpt shows at the end, and of messages and other calls.
 pub(super) const LINES_AT_END: usize = 30;
-/// The number of messages and other calls that it shows before each fault, and at the end.
-const CALLS_BEFORE_FAULT: usize = 4;
 const CALLS_AT_END: usize = 10;
 
-/// How many rows are shown. Calls are counted apart, or they would crowd out the programs' output.
+/// How many rows are shown at the end of a run. Calls are counted apart, or they would crowd out
+/// the programs' output.
 #[derive(Clone, Copy)]
-pub(super) struct Selection {
-    pub(super) lines_after_fault: usize,
-    pub(super) lines_at_end: usize,
-    pub(super) calls_before_fault: usize,
-    pub(super) calls_at_end: usize,
+pub(super) struct Ending {
+    pub(super) lines: usize,
+    pub(super) calls: usize,
 }
 
-impl From<Detail> for Selection {
+impl From<Detail> for Ending {
     fn from(detail: Detail) -> Self {
-        let excerpt = Self {
-            lines_after_fault: LINES_AFTER_FAULT,
-            lines_at_end: LINES_AT_END,
-            calls_before_fault: CALLS_BEFORE_FAULT,
-            calls_at_end: CALLS_AT_END,
-        };
         match detail {
-            Detail::Excerpt => excerpt,
+            Detail::Excerpt => Self {
+                lines: LINES_AT_END,
+                calls: CALLS_AT_END,
+            },
             Detail::Everything => Self {
-                lines_at_end: usize::MAX,
-                calls_at_end: usize::MAX,
-                ..excerpt
+                lines: usize::MAX,
+                calls: usize::MAX,
             },
         }
     }
@@ -116,8 +114,6 @@ pub(super) struct Row<'a> {
     /// How many equal rows this one stands for, and the time of the last.
     pub(super) count: u64,
     pub(super) last_time: Duration,
-    /// The index of the HTTP exchange that it is part of.
-    pub(super) exchange: Option<usize>,
     pub(super) omitted_before: Omitted,
 }
 
@@ -131,7 +127,6 @@ impl<'a> Row<'a> {
             text: text.replace(char::is_control, " "),
             count: 1,
             last_time: moment.time,
-            exchange: None,
             omitted_before: Omitted::default(),
         }
     }
@@ -164,7 +159,7 @@ impl<'a> Row<'a> {
     }
 
     /// Returns `None` for a segment that shares the row of an earlier one.
-    fn of_observation(observation: &'a Observation, exchanges: &Exchanges<'_>) -> Option<Self> {
+    fn of_observation(observation: &'a Observation, exchanges: &Exchanges) -> Option<Self> {
         let moment = observation.moment;
         Some(match &observation.what {
             Observed::Placed { pod, node } => {
@@ -187,10 +182,7 @@ impl<'a> Row<'a> {
                 let row = |text: &str| Self::new(moment, Kind::Message(message), &receiver, text);
                 match exchanges.parts.get(&moment) {
                     Some(Part::Merged) => return None,
-                    Some(Part::Row { exchange, text }) => Self {
-                        exchange: Some(*exchange),
-                        ..row(text)
-                    },
+                    Some(Part::Row(text)) => row(text),
                     None => row(&raw_text(&message.contents)),
                 }
             }
@@ -273,7 +265,7 @@ fn loss_text(Loss { file, kind }: &Loss) -> String {
 }
 
 impl Timeline {
-    pub(super) fn rows(&self, selection: Selection) -> Vec<Row<'_>> {
+    pub(super) fn rows(&self, ending: Ending) -> Vec<Row<'_>> {
         let mut containers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for entry in &self.trace.entries {
             let of_pod = containers.entry(&entry.pod).or_default();
@@ -291,8 +283,7 @@ impl Timeline {
             rows.push(row);
         }
         rows.order_by_key(|row| row.moment);
-        let suspects = rows_of_suspects(&rows, &exchanges.all);
-        let mut rows = fold(select(rows, selection, &suspects));
+        let mut rows = select(fold(rows), ending);
         if let Some(first) = rows.first_mut() {
             first.omitted_before.lines += self.trace.dropped;
             first.omitted_before.calls += self.dropped_observations;
@@ -301,19 +292,33 @@ impl Timeline {
     }
 }
 
-/// Leaves out the rows that are far from a fault and from the end, unless their index is in `kept`.
-fn select<'a>(rows: Vec<Row<'a>>, selection: Selection, kept: &BTreeSet<usize>) -> Vec<Row<'a>> {
-    let mut is_shown: Vec<bool> = (0..rows.len()).map(|index| kept.contains(&index)).collect();
-    let mut calls_left = selection.calls_at_end;
-    let mut lines_left = selection.lines_at_end;
-    for (row, is_shown) in rows.iter().zip(&mut is_shown).rev() {
-        if row.kind.is_injection() {
-            calls_left = calls_left.max(selection.calls_before_fault);
-        }
-        let left = if row.is_call() {
-            &mut calls_left
+/// Returns for each row whether it is near the start, an effect or the healing of a fault.
+fn near_faults(rows: &[Row<'_>]) -> Vec<bool> {
+    let mut is_near = vec![false; rows.len()];
+    let mut effects_left = 0;
+    for (index, row) in rows.iter().enumerate() {
+        if matches!(row.kind, Kind::Change(_)) {
+            effects_left = EFFECTS_MAX;
+        } else if row.kind.is_harm() && effects_left > 0 {
+            effects_left -= 1;
         } else {
-            &mut lines_left
+            continue;
+        }
+        let start = index.saturating_sub(ROWS_BEFORE_FAULT);
+        let end = rows.len().min(index + 1 + ROWS_AFTER_FAULT);
+        is_near[start..end].fill(true);
+    }
+    is_near
+}
+
+/// Leaves out the rows that are far from a fault and from the end.
+fn select(rows: Vec<Row<'_>>, mut ending: Ending) -> Vec<Row<'_>> {
+    let mut is_shown = near_faults(&rows);
+    for (row, is_shown) in rows.iter().zip(&mut is_shown).rev() {
+        let left = if row.is_call() {
+            &mut ending.calls
+        } else {
+            &mut ending.lines
         };
         *is_shown |= *left > 0;
         *left = left.saturating_sub(1);
@@ -321,20 +326,14 @@ fn select<'a>(rows: Vec<Row<'a>>, selection: Selection, kept: &BTreeSet<usize>) 
 
     let mut shown = Vec::new();
     let mut omitted = Omitted::default();
-    let mut since_change = usize::MAX;
     for (mut row, is_shown) in rows.into_iter().zip(is_shown) {
-        let is_line = !row.is_call();
-        since_change = match row.kind {
-            Kind::Change(_) => 0,
-            _ => since_change.saturating_add(usize::from(is_line)),
-        };
-        if is_shown || (is_line && since_change <= selection.lines_after_fault) {
+        if is_shown {
             row.omitted_before = std::mem::take(&mut omitted);
             shown.push(row);
-        } else if is_line {
-            omitted.lines += 1;
+        } else if row.is_call() {
+            omitted.calls += row.count;
         } else {
-            omitted.calls += 1;
+            omitted.lines += row.count;
         }
     }
     shown
@@ -363,8 +362,7 @@ fn fold(rows: Vec<Row<'_>>) -> Vec<Row<'_>> {
                 _ => None,
             },
         };
-        let can_fold =
-            row.omitted_before == Omitted::default() && !matches!(row.kind, Kind::Change(_));
+        let can_fold = !matches!(row.kind, Kind::Change(_));
         let previous = latest.get(&channel).copied();
         match previous.filter(|index| can_fold && folded[*index].sentence() == row.sentence()) {
             Some(index) if index >= last_news => {

@@ -5,7 +5,7 @@ use coracle_runtime::activity::Transport;
 
 use super::*;
 use crate::report::Detail;
-use crate::timeline::Timeline;
+use crate::timeline::tests::timeline;
 
 const OK: &str = "HTTP/1.1 200 OK\r\n\r\n";
 
@@ -36,10 +36,16 @@ fn lost(message: Message) -> Message {
 
 /// Returns the lines of an excerpt, without their times and sources.
 fn excerpt(messages: Vec<Message>) -> Vec<String> {
-    let mut timeline = Timeline::default();
+    excerpt_under("no faults", messages)
+}
+
+/// The messages come two seconds after the start of the cluster, which is one after time zero.
+fn excerpt_under(plan: &str, messages: Vec<Message>) -> Vec<String> {
+    let mut timeline = timeline(plan, Vec::new());
     for (number, message) in (0..).zip(messages) {
         timeline.observations.push(Observation {
             moment: Moment {
+                time: Duration::from_secs(2),
                 number,
                 ..Moment::default()
             },
@@ -105,26 +111,37 @@ fn long_and_malformed_messages_and_other_protocols_are_shown_as_far_as_possible(
 }
 
 #[test]
-fn an_excerpt_has_both_requests_of_a_double_charge_and_counts_what_it_omits() {
-    let charge = to_server(1, "POST /charge HTTP/1.1\r\n\r\norder 7");
-    let mut messages = Vec::new();
-    for response in [lost(to_client(1, OK)), to_client(1, OK)] {
-        messages.extend([charge.clone(), response]);
-        // These repeat each other too, but nothing has gone wrong with them.
-        for _ in 0..50 {
-            messages.extend([
-                to_server(2, "POST /visit HTTP/1.1\r\n\r\n"),
-                to_client(2, OK),
-            ]);
-        }
-    }
+fn an_excerpt_has_the_retry_of_a_lost_response_even_if_its_body_has_changed() {
+    let visits = |count| {
+        let visit = [
+            to_server(2, "POST /visit HTTP/1.1\r\n\r\n"),
+            to_client(2, OK),
+        ];
+        std::iter::repeat_n(visit, count).flatten()
+    };
+    let mut messages = Vec::from_iter(visits(100));
+    messages.push(to_server(1, "POST /charge HTTP/1.1\r\n\r\nkey 1"));
+    messages.push(lost(to_client(1, OK)));
+    messages.extend(visits(20));
+    messages.push(to_server(3, "POST /charge HTTP/1.1\r\n\r\nkey 2"));
+    messages.extend(visits(100));
+
+    let lines = excerpt_under(
+        "reset connections between web and db at 0s for 9s",
+        messages,
+    );
+    let is_of_interest = |line: &&String| !line.contains("/visit");
     let expected = [
-        "gets #1 POST /charge \"order 7\" from the host",
-        "misses 200 for #1 POST /charge from web",
-        "... 100 calls omitted",
-        "gets #52 POST /charge \"order 7\" (like #1) from the host",
-        "gets 200 for #52 POST /charge from web",
-        "... 90 calls omitted",
+        "reset connections between web and db",
+        "... 81 calls omitted",
+        "gets #101 POST /charge \"key 1\" from the host",
+        "misses 200 for #101 POST /charge from web",
+        "gets #122 POST /charge \"key 2\" from the host",
+        "... 121 calls omitted",
+        "reset connections between web and db",
     ];
-    assert_eq!(excerpt(messages)[..6], expected);
+    assert_eq!(
+        Vec::from_iter(lines.iter().filter(is_of_interest)),
+        expected
+    );
 }
