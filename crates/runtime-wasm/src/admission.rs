@@ -25,10 +25,12 @@ use tokio::time::{sleep, timeout};
 
 use self::instance::{LiveInstance, NewInstance, Start};
 use self::pool::{CALLS_MAX, Capacity, Pool, Rejection, Turn};
+use crate::compiler::private_pool::{PoolKeeper, PrivateSlot};
+use crate::compiler::program::Code;
 use crate::container::Container;
 use crate::cpu::meter::Meter;
 use crate::memory::MemoryAccount;
-use crate::memory::permits::{InstanceShortage, Instances};
+use crate::memory::permits::{InstanceShortage, Instances, Permit};
 use crate::shared::Shared;
 
 /// How many bytes an instance without a memory limit may grow before the node replaces it.
@@ -54,6 +56,7 @@ pub(crate) struct Admission {
     instances: OnceLock<Arc<Instances>>,
     /// The average memory that recent calls have needed, or 0 before the first instance exists.
     typical_bytes: AtomicU64,
+    private_pool: PoolKeeper,
 }
 
 /// How a call waits.
@@ -155,6 +158,7 @@ impl Admission {
             pool: Pool::new(),
             instances: OnceLock::new(),
             typical_bytes: AtomicU64::new(0),
+            private_pool: PoolKeeper::default(),
         })
     }
 
@@ -213,13 +217,11 @@ impl Admission {
         let slot = Slot::new(self);
         let start = match idle {
             Some(idle) => Start::Idle(idle),
-            None => Start::New(NewInstance {
-                code: container.program().loaded_code()?,
-                permit: self.instances().try_acquire()?,
-                admission: Arc::clone(self),
-                shared: Arc::clone(shared),
-                container: Arc::clone(container),
-            }),
+            None => {
+                let code = container.program().loaded_code()?;
+                let permit = self.instances().try_acquire()?;
+                Start::New(self.new_instance(shared, container, code, permit))
+            }
         };
         Some(slot.with(start))
     }
@@ -268,15 +270,48 @@ impl Admission {
         let start = tokio::select! {
             biased;
             idle = ticket.idle_instance() => Start::Idle(idle?),
-            permit = self.instances().acquire() => Start::New(NewInstance {
-                admission: Arc::clone(self),
-                shared: Arc::clone(shared),
-                container: Arc::clone(container),
-                code,
-                permit: permit.ok_or(NotAdmitted::Closed)?,
-            }),
+            permit = self.instances().acquire() => {
+                let permit = permit.ok_or(NotAdmitted::Closed)?;
+                Start::New(self.new_instance(shared, container, code, permit))
+            }
         };
         Ok(slot.with(start))
+    }
+
+    /// Prepares a new instance, in the private pool if there is one with room.
+    pub(crate) fn new_instance(
+        self: &Arc<Self>,
+        shared: &Arc<Shared>,
+        container: &Arc<Container>,
+        code: Arc<Code>,
+        permit: Permit,
+    ) -> NewInstance {
+        let private_slot = self.private_pool.take_slot();
+        NewInstance {
+            admission: Arc::clone(self),
+            shared: Arc::clone(shared),
+            container: Arc::clone(container),
+            code: private_slot.as_ref().map_or(code, PrivateSlot::code),
+            permit,
+            private_slot,
+        }
+    }
+
+    /// Keeps the pages of a handler's new instances resident while it creates many.
+    pub(crate) async fn keep_private_pool(
+        &self,
+        shared: &Shared,
+        container: &Container,
+    ) -> Infallible {
+        // An application has no program of its own.
+        let Some(program) = container.current_program() else {
+            return std::future::pending().await;
+        };
+        let owner = container.account.memory.owner();
+        let typical_bytes = || self.typical_bytes.load(Ordering::Relaxed);
+        self.private_pool
+            .run(&shared.compiler, program, owner, &typical_bytes)
+            .await
     }
 
     /// Returns whether a new instance fits beside those of `running` calls, with room for all to

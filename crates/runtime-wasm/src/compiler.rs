@@ -36,6 +36,7 @@ mod job;
 mod machine_code;
 mod nesting;
 mod optimizer;
+pub(crate) mod private_pool;
 pub(crate) mod process;
 pub(crate) mod program;
 mod program_cache;

@@ -230,7 +230,7 @@ impl Container {
             .collect()
     }
 
-    fn current_program(&self) -> Option<&Arc<Program>> {
+    pub(crate) fn current_program(&self) -> Option<&Arc<Program>> {
         let initializer = self.initializer.as_ref();
         let snapshot = initializer.and_then(|initializer| initializer.snapshot.get());
         snapshot.or_else(|| self.program.get())

@@ -11,6 +11,7 @@ use wasmtime::{AsContextMut as _, Store};
 use crate::admission::Admission;
 use crate::calls::job::{CallStore, Output, ScopedJob};
 use crate::calls::options::ContextValue;
+use crate::compiler::private_pool::PrivateSlot;
 use crate::compiler::program::Code;
 use crate::container::Container;
 use crate::container::guest::{
@@ -58,6 +59,7 @@ pub(crate) struct LiveInstance {
     explains_panics: bool,
     _descriptors: Vec<Arc<Guard>>,
     _permit: Permit,
+    _private_slot: Option<PrivateSlot>,
 }
 
 impl LiveInstance {
@@ -74,7 +76,8 @@ pub(crate) struct NewInstance {
     pub(crate) shared: Arc<Shared>,
     pub(crate) container: Arc<Container>,
     pub(crate) code: Arc<Code>,
-    pub(crate) permit: Permit,
+    pub(super) permit: Permit,
+    pub(super) private_slot: Option<PrivateSlot>,
 }
 
 impl NewInstance {
@@ -214,5 +217,6 @@ async fn instantiate(
         explains_panics: is_library,
         _descriptors: descriptors,
         _permit: new.permit,
+        _private_slot: new.private_slot,
     })
 }

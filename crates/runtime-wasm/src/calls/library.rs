@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use wasmtime::{Trap, WasmBacktrace};
 
 use crate::admission::Admission;
-use crate::admission::instance::{LiveInstance, NewInstance, NoDescriptors, Start, Work};
+use crate::admission::instance::{LiveInstance, NoDescriptors, Start, Work};
 use crate::admission::pool::{CALLS_MAX, Capacity, Pool};
 use crate::calls::error::{CallError, CallErrorKind, InFunction};
 use crate::calls::run::{self, Killed, TimeLimit, TimedOut};
@@ -353,13 +353,9 @@ async fn first_instance(
     library.admission.draw_on(Arc::clone(&instances));
     let permit = timeout(PERMIT_WAIT, instances.acquire()).await;
     let permit = permit.map_err(|_| instances.shortage())?;
-    let new = NewInstance {
-        admission: Arc::clone(&library.admission),
-        shared: Arc::clone(shared),
-        container: Arc::clone(container),
-        permit: permit.ok_or(Killed)?,
-        code: shared.compiler.load(container.program()).await?,
-    };
+    let permit = permit.ok_or(Killed)?;
+    let code = shared.compiler.load(container.program()).await?;
+    let new = library.admission.new_instance(shared, container, code, permit);
     let meter = Arc::<Meter>::default();
     let work = Work {
         job: None,

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 
-use coracle_runtime::budget::Budget;
+use coracle_runtime::budget::{Budget, Resource};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wasmtime::{
@@ -29,6 +29,7 @@ use crate::wasi::interface::{Interfaces, LinkKey};
 use crate::wasi::linker::Linkers;
 use crate::wasi::offers::Calls;
 
+const WASM_PAGE_BYTES: u64 = 64 << 10;
 /// The number of tables that a pool has for each guest, and that one core module may have.
 const TABLES_PER_GUEST: u32 = 4;
 /// The number of stacks that a pool has for each guest with concurrent calls. A blocked task keeps
@@ -44,7 +45,15 @@ const INSTANCE_BYTES_MAX: usize = 8 << 20;
 /// The rest is returned to the operating system, and costs the next guest a fault for each page.
 /// This is enough for the stack, the data and the first 64 KiB of heap of a Rust program.
 const KEEP_WRITTEN_BYTES: usize = 128 << 10;
-/// The same if the kernel cannot tell which pages were written. wasmtime then resets the first
+/// The same for a memory in a private pool (`private_pool.rs`). A page of Jinja writes 2 MiB. A page
+/// that any instance has written is reset after every later one too, so more would not always help.
+const PRIVATE_KEEP_BYTES_MAX: u64 = 8 << 20;
+/// The number of instances in a private pool. wasmtime divides 128 or more tables among its threads,
+/// and the instances would then touch more slots than they use at once.
+pub(super) const PRIVATE_SLOTS_MAX: u32 = 31;
+/// The number of private pools on a node. Each has an engine, whose epoch every tick advances.
+const PRIVATE_POOLS_MAX: u64 = 32;
+/// What is reset in place if the kernel cannot tell which pages were written. wasmtime then resets the first
 /// bytes, whether or not the guest has used them.
 const KEEP_FIRST_BYTES: usize = 64 << 10;
 /// How much of a pooled stack is zeroed in place. Every instance pays for all of it.
@@ -181,6 +190,7 @@ pub(crate) struct Engines {
     pooled_instances: AtomicU32,
     stack_bytes: usize,
     instances: Budget,
+    pub(super) private_pools: Budget,
     slicing: Slicing,
     pub(crate) interfaces: Interfaces,
 }
@@ -198,6 +208,7 @@ impl Engines {
             pooled_instances: AtomicU32::new(0),
             stack_bytes,
             instances: Budget::new(INSTANCES, max_instances.into()),
+            private_pools: Budget::new(Resource::counted("private pools"), PRIVATE_POOLS_MAX),
             slicing,
             interfaces,
         }
@@ -256,6 +267,25 @@ impl Engines {
         }
     }
 
+    /// Returns a new engine for the same code as `shared`. Its small pool keeps up to `keep_bytes` of
+    /// each memory resident.
+    pub(super) fn private(
+        &self,
+        shared: &Flavor,
+        keep_bytes: u64,
+    ) -> wasmtime::Result<Arc<Flavor>> {
+        let Settings {
+            metering, calls, ..
+        } = shared.settings;
+        let mut pool = pooling(PRIVATE_SLOTS_MAX, calls);
+        // There is only one program, so a used slot is always better than a new one.
+        pool.linear_memory_keep_resident(keep_bytes as usize)
+            .max_unused_warm_slots(0);
+        let flavor = Flavor::new(Some(pool), metering, calls, Strategy::Cranelift, self)?;
+        self.slicing.add(&flavor.engine);
+        Ok(Arc::new(flavor))
+    }
+
     fn once(
         &self,
         flavor: &LazyFlavor,
@@ -312,7 +342,8 @@ impl Engines {
 
     fn start_pooled(&self, metering: Metering, calls: Calls) -> wasmtime::Result<Flavor> {
         let start = |pool| Flavor::new(pool, metering, calls, Strategy::Cranelift, self);
-        start(self.next_pool(calls)).or_else(|error| {
+        let pool = self.next_pool(calls).map(|size| pooling(size, calls));
+        start(pool).or_else(|error| {
             tracing::warn!(%error, "no pool of Wasm instances: fewer can run, and they start slower");
             let limit = self.max_instances.min(UNPOOLED_INSTANCES_MAX);
             self.instances.set_limit(limit.into());
@@ -412,7 +443,7 @@ impl Settings {
 
 impl Flavor {
     fn new(
-        pool: Option<u32>,
+        pool: Option<PoolingAllocationConfig>,
         metering: Metering,
         calls: Calls,
         compiler: Strategy,
@@ -428,10 +459,8 @@ impl Flavor {
             stack_bytes: engines.stack_bytes,
         };
         let mut config = settings.config();
-        if let Some(instances) = pool {
-            config.allocation_strategy(InstanceAllocationStrategy::Pooling(pooling(
-                instances, calls,
-            )));
+        if let Some(pool) = pool {
+            config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
         }
         let engine = Engine::new(&config)?;
         // The guests of unit tests import nothing, and linking WASI takes long to compile. rustc
@@ -453,6 +482,17 @@ impl Flavor {
             offered: interfaces.offered(),
             compatibility,
         })
+    }
+
+    /// Returns how many bytes of a memory of this size a private pool should keep resident, or `None`
+    /// if this engine's instances would gain nothing from one.
+    pub(super) fn private_keep_bytes(&self, memory_bytes: u64) -> Option<u64> {
+        // Quick code has no pool. Without the scan, wasmtime would reset unwritten pages too.
+        let gains = self.engine.pooling_allocator_metrics().is_some()
+            && PoolingAllocationConfig::is_pagemap_scan_available()
+            && memory_bytes > KEEP_WRITTEN_BYTES as u64;
+        let whole_pages = memory_bytes.next_multiple_of(WASM_PAGE_BYTES);
+        gains.then(|| whole_pages.min(PRIVATE_KEEP_BYTES_MAX))
     }
 
     /// Returns how many of the pool's free slots have been used, or 0 without a pool.
@@ -520,6 +560,13 @@ fn pooling(instances: u32, calls: Calls) -> PoolingAllocationConfig {
         .async_stack_keep_resident(KEEP_STACK_BYTES)
         .pagemap_scan(Enabled::Auto);
     pool
+}
+
+/// Returns the most bytes that stay resident in a slot of a private pool.
+pub(super) fn private_slot_bytes(keep_bytes: u64) -> u64 {
+    let tables = TABLES_PER_GUEST as usize * KEEP_WRITTEN_BYTES;
+    let stacks = STACKS_PER_CONCURRENT_GUEST as usize * KEEP_STACK_BYTES;
+    keep_bytes + (tables + stacks) as u64
 }
 
 fn pooled_stacks(instances: u32, calls: Calls) -> u32 {
@@ -616,6 +663,41 @@ mod tests {
 
         assert!(flavor().engine.pooling_allocator_metrics().is_some());
         assert_eq!(engines.pooled_instances.load(Ordering::Relaxed), 100);
+    }
+
+    /// wasmtime 49.0.3 gives up after 32 ranges of written pages, and a Python interpreter has more.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_private_pool_keeps_scattered_pages_resident_and_resets_them() {
+        const SCATTERS: &str = r#"(module (memory (export "memory") 64) (data (i32.const 0) "old"))"#;
+        const STRIDE: usize = 16 << 10;
+        let engines = engines(1, Slicing::Fuel);
+        let shared = engines.flavor(Metering::Off, Calls::Single).unwrap();
+        let Some(keep_bytes) = shared.private_keep_bytes(4 << 20) else {
+            return assert!(!PoolingAllocationConfig::is_pagemap_scan_available());
+        };
+        let private = engines.private(&shared, keep_bytes).unwrap();
+        assert_eq!(private.compatibility, shared.compatibility);
+        let binary = wat::parse_str(SCATTERS).unwrap();
+        let module = wasmtime::Module::new(&private.engine, binary).unwrap();
+        let pool = private.engine.pooling_allocator_metrics().unwrap();
+
+        for _ in 0..2 {
+            let mut store = wasmtime::Store::new(&private.engine, ());
+            store.set_epoch_deadline(1);
+            let instance = wasmtime::Instance::new(&mut store, &module, &[]).unwrap();
+            let memory = instance.get_memory(&mut store, "memory").unwrap();
+            let bytes = memory.data_mut(&mut store);
+            assert_eq!(&bytes[..3], b"old");
+            assert!(bytes.iter().step_by(STRIDE).skip(1).all(|byte| *byte == 0));
+            for range in bytes.chunks_mut(STRIDE) {
+                range[0] = 1;
+            }
+            drop(store);
+
+            assert_eq!(pool.unused_warm_memories(), 1);
+            assert!(pool.unused_memory_bytes_resident() >= 1 << 20);
+        }
     }
 
     #[test]

@@ -156,7 +156,7 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
         }
     }
     for service in service.components.iter().chain([&service]) {
-        service.drop_idle_instances(&service.admission);
+        service.manage_instances(&service.admission);
     }
     service.start_triggers();
     let served = PortGuard(service);
@@ -280,18 +280,29 @@ impl Service {
         &self.container.account.observer.backlog
     }
 
-    /// Drops the idle instances of a pool in the background, and all of them when the service closes.
-    fn drop_idle_instances(self: &Arc<Self>, admission: &Arc<Admission>) {
-        if admission.reuse == InstanceReuse::Fresh {
+    /// Decides in the background what is kept between calls: idle instances, or else their pages. All
+    /// of it is dropped when the service closes.
+    fn manage_instances(self: &Arc<Self>, admission: &Arc<Admission>) {
+        let is_fresh = admission.reuse == InstanceReuse::Fresh;
+        // The engines of an inline runtime have no pools.
+        if is_fresh && self.shared.inline.is_some() {
             return;
         }
         let service = Arc::clone(self);
         let admission = Arc::clone(admission);
         self.shared.services.spawn(async move {
+            let container = &service.container;
+            let manage = async {
+                if is_fresh {
+                    admission.keep_private_pool(&service.shared, container).await
+                } else {
+                    admission.drop_idle_instances(container).await
+                }
+            };
             tokio::select! {
                 biased;
                 () = service.reached(Phase::Closed) => {}
-                never = admission.drop_idle_instances(&service.container) => match never {},
+                never = manage => match never {},
             }
             admission.pool.close();
             admission.pool.drop_idle();

@@ -92,6 +92,12 @@ impl NodeMemory {
         self.limit().saturating_sub(self.held())
     }
 
+    /// Returns whether half of the limit would remain unused after taking this many bytes. Only then
+    /// may anyone borrow memory just to save time.
+    pub(crate) fn is_plentiful(&self, bytes: u64) -> bool {
+        self.held().saturating_add(bytes) <= self.limit() / 2
+    }
+
     fn held(&self) -> u64 {
         self.used.load(Ordering::Relaxed) + self.spare.lent()
     }

@@ -1,6 +1,10 @@
 //! How services of both versions of WASI share their memory among requests, and reuse instances.
 
+use std::sync::Arc;
+
+use coracle_runtime::budget::SpareMemory;
 use coracle_runtime::{ContainerId, ProbeAction, ProbeResult, Runtime as _, StreamSpec};
+use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -19,11 +23,14 @@ const VERSIONS: [Wasi; 2] = [Wasi::Two, Wasi::Three];
 
 /// Starts a service with this kind of reuse and this many MiB, and waits until it listens.
 fn serving(version: Wasi, reuse: &str, mebibytes: u64) -> (World, ContainerId) {
+    serving_in(World::new(), version, reuse, mebibytes)
+}
+
+fn serving_in(world: World, version: Wasi, reuse: &str, mebibytes: u64) -> (World, ContainerId) {
     let program = match version {
         Wasi::Two => component("visited"),
         Wasi::Three => wasi3::guest("service"),
     };
-    let world = World::new();
     world.runtime.import("service", &program).unwrap();
     let mut service = spec("service");
     service.limits.memory = Some(mebibytes << 20);
@@ -154,6 +161,50 @@ fn a_fresh_instance_sees_one_request_and_a_shared_one_sees_all_until_it_traps() 
         assert_eq!([(); 3].map(|()| seen(&shared, "/count")), [1, 2, 3]);
         assert_eq!(get(&shared, "/trap").0, 500);
         assert_eq!(seen(&shared, "/count"), 1);
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_busy_service_borrows_memory_for_the_pages_of_fresh_instances_until_a_recall_or_its_end() {
+    /// Less than one slot of a private pool, but more than the buffers of a request.
+    const SLOT_BYTES: u64 = 1 << 20;
+    if !wasmtime::PoolingAllocationConfig::is_pagemap_scan_available() {
+        return;
+    }
+    for version in VERSIONS {
+        let spare = SpareMemory::default();
+        let mut options = WasmOptions::default();
+        options.memory = Arc::new(NodeMemory::new(1 << 30).with_spare_memory(spare.clone()));
+        options.quick_start = false;
+        let (world, _) = serving_in(World::with(options), version, "fresh", 128);
+        let keep_busy = || {
+            let has_borrowed = (0..20_000).any(|_| {
+                assert_eq!(seen(&world, "/count"), 1);
+                spare.lent() > SLOT_BYTES
+            });
+            assert!(has_borrowed, "{version:?}");
+        };
+        let until_returned = || {
+            block_on(async {
+                while spare.lent() > SLOT_BYTES {
+                    tokio::task::yield_now().await;
+                }
+            });
+        };
+
+        keep_busy();
+        assert_eq!([(); 3].map(|()| seen(&world, "/count")), [1, 1, 1]);
+        assert_eq!(get(&world, "/trap").0, 500);
+        let statuses = crowd(&world, 100, "/hold?0");
+        assert!(statuses.iter().all(|it| *it == 200), "{statuses:?}");
+
+        assert!(spare.recall(u64::MAX, 0) > SLOT_BYTES);
+        until_returned();
+
+        keep_busy();
+        world.end();
+        until_returned();
     }
 }
 

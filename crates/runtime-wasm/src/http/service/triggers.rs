@@ -34,7 +34,7 @@ impl Service {
             for trigger in triggers {
                 let reuse = self.calls.reuse.unwrap_or_default();
                 let admission = Admission::of_handler(reuse, &self.instances);
-                component.drop_idle_instances(&admission);
+                component.manage_instances(&admission);
                 let host = Arc::new(Host {
                     admission,
                     application: Arc::clone(self),
