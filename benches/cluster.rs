@@ -9,6 +9,9 @@
 //! plugins-new, plugins-reused, plugins-echo, plugins-deploy, plugins-failover, plugins-restart),
 //! mounts (or mounts-handover, mounts-untar, mounts-pgbench); all of them without an argument.
 //!
+//! The part containers-neighbors measures a given binary against Docker Compose, and runs only when
+//! it is named.
+//!
 //! The part volumes-growth needs 25 GiB of disk space, and runs only when it is named.
 //!
 //! The parts backup, wasm-http, wasm-ingress, members-writes and volumes (or volumes-idle,
@@ -154,6 +157,9 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
             |example: &str| wanted("languages") || wanted(&format!("languages-{example}"));
         if !parts.is_empty() {
             languages::measure(&mut report, of_languages).await?;
+        }
+        if is_named("containers-neighbors") {
+            containers::neighbors::measure(&mut report).await?;
         }
         if is_named("backup") {
             backup::measure(&mut report).await?;

@@ -29,6 +29,8 @@ ROWS = [
     ("a Python plugin, reused instance*", "bare wasmtime", "bench plugins-reused", "1/reused instance: Transform.*?beside that#"),
     ("requests through a Service's port", "HAProxy", "bench network-proxy", "32 connections: HAProxy.*?beside HAProxy#"),
     ("new connections to a Service's port", "HAProxy", "bench network-proxy", "8 at a time: HAProxy.*?beside HAProxy#"),
+    ("Redis requests between containers*", "Docker Compose", "bench containers-neighbors", "1/Redis request between containers.*?ratio#"),
+    ("a stream between containers", "Docker Compose", "bench containers-neighbors", "a stream between containers.*?ratio#"),
     ("writes to three members, 1 client", "etcd", "bench members-writes", "fsync, 3 members, 1 clients.*?ratio#"),
     ("writes to three members, 64 clients", "etcd", "bench members-writes", "fsync, 3 members, 64 clients.*?ratio#"),
     ("SQLite commits, 1 client", "etcd", "bench volumes-commits", "etcd's writes of 1 KiB, 1 clients.*?ratio#"),

@@ -21,6 +21,8 @@ use crate::network::tunnel;
 use crate::report::median;
 use crate::{Report, Target};
 
+pub mod neighbors;
+
 /// The parts of this bench; `containers` selects all.
 pub const PARTS: [&str; 3] = ["containers-start", "containers-many", "containers-tunnel"];
 

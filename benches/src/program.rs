@@ -133,8 +133,10 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let address = TcpListener::bind((ip, 0))?.local_addr()?;
         let mut up = command(program, dir);
-        up.args(arguments)
-            .args(["--host-network", "off", "--listen", &address.to_string()]);
+        up.args(arguments).args(["--listen", &address.to_string()]);
+        if !arguments.contains(&"--host-network") {
+            up.args(["--host-network", "off"]);
+        }
         if !arguments.contains(&"--docker") {
             up.args(["--docker", "off"]);
         }
@@ -192,6 +194,13 @@ impl Node {
             },
             dir: dir.to_owned(),
         })
+    }
+
+    /// Stops the member in order, so that it removes its containers and its rules.
+    pub(crate) fn stop(mut self) -> anyhow::Result<()> {
+        output(Command::new("kill").args(["-INT", &self.pid().to_string()]))?;
+        self.process.0.wait()?;
+        Ok(())
     }
 
     pub(crate) fn pid(&self) -> u32 {

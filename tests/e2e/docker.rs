@@ -6,6 +6,7 @@ pub(crate) mod containers;
 pub(crate) mod engines;
 pub(crate) mod mixed_pods;
 pub(crate) mod moving_in;
+pub(crate) mod neighbors;
 pub(crate) mod pod_features;
 pub(crate) mod stopping;
 pub(crate) mod without_root;
@@ -17,6 +18,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     engines::TESTS,
     mixed_pods::TESTS,
     moving_in::TESTS,
+    neighbors::TESTS,
     pod_features::TESTS,
     stopping::TESTS,
     without_root::TESTS,
