@@ -383,6 +383,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "member-handle",
             "server",
             "store",
+            "why",
         ],
     ),
     ("coracle-volume", &["api", "base", "raft"]),

@@ -129,13 +129,14 @@ pub(crate) enum Command {
     ///
     /// Each seed runs the manifests on a new cluster under virtual time, and injects faults of the
     /// network, the machines and the disks. No running cluster is needed. The exit code is 0 if all
-    /// seeds pass, 1 if one fails, and 2 if the simulation cannot run.
+    /// seeds pass, 1 if one fails, and 2 if something was not tested or the simulation cannot run.
     Simulate(simulate::Simulate),
     /// Find a controller's bugs by running it through a scenario with faults
     ///
     /// The program gets a cluster in memory through $KUBECONFIG, and is killed and restarted. The
     /// search uses the real clock, so a replay repeats the faults but not the program's own timing.
-    /// The exit code is 0 if it finds no bug, 1 if it finds one, and 2 if it cannot run.
+    /// The exit code is 0 if it finds no bug, 1 if it finds one, and 2 if something was not tested
+    /// or it cannot run.
     Search(search::Search),
     /// Create a KUBEBUILDER_ASSETS directory in which Coracle replaces etcd and kube-apiserver
     ///

@@ -75,6 +75,9 @@ pub struct ClusterConfig {
     pub listen: Option<SocketAddr>,
     pub tls_sans: Vec<String>,
     pub clock: ClusterClock,
+    /// The time at which a virtual clock starts. It must not precede the default, at which the
+    /// prebuilt objects were created.
+    pub clock_start: Option<coracle_base::Timestamp>,
     pub seed: Option<u64>,
     pub records_trace: bool,
     pub shuffles_guests: bool,

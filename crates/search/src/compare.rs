@@ -324,15 +324,44 @@ impl Comparison {
         })
     }
 
+    /// Groups the states of two runs, step by step.
+    fn pairs(&self, one: &[State], other: &[State]) -> Vec<[Groups; 2]> {
+        let steps = one.iter().zip(other);
+        steps.map(|(one, other)| self.groups([one, other])).collect()
+    }
+
+    /// Describes the objects and fields that exist in only one of two fault-free runs, apart from
+    /// random names. They are no sign of chance: most likely, one run did not wait long enough.
+    pub(super) fn disagreements(&self, one: &[State], other: &[State]) -> Vec<String> {
+        let mut trial = Self {
+            ignored: self.ignored.clone(),
+            ..Self::default()
+        };
+        trial.learn(one, other);
+        let Some(State { view, .. }) = one.last() else {
+            return Vec::new();
+        };
+        let mut found = BTreeSet::new();
+        for pair in trial.pairs(one, other) {
+            let [one, other] = &pair;
+            let count = |groups: &Groups, key: &ObjectKey| groups.get(key).map_or(0, Vec::len);
+            for key in one.keys().chain(other.keys()) {
+                if count(one, key) != count(other, key) {
+                    found.insert(describe(view, key));
+                }
+            }
+        }
+        for (key, fields) in &trial.varying {
+            for (path, _) in fields.iter().filter(|(_, is_optional)| **is_optional) {
+                found.insert(format!("{path} of {}", describe(view, key)));
+            }
+        }
+        found.into_iter().collect()
+    }
+
     /// Learns what is random, such as passwords, by comparing the states of two fault-free runs.
     pub(super) fn learn(&mut self, one: &[State], other: &[State]) {
-        let pairs = |comparison: &Self| -> Vec<[Groups; 2]> {
-            one.iter()
-                .zip(other)
-                .map(|(one, other)| comparison.groups([one, other]))
-                .collect()
-        };
-        let found = pairs(self);
+        let found = self.pairs(one, other);
         let [first_run, second_run] = [0, 1].map(|run| {
             found
                 .iter()
@@ -350,7 +379,7 @@ impl Comparison {
             );
         }
         // Group again now that random names share a key, and note the fields that still differ.
-        for [one, other] in pairs(self) {
+        for [one, other] in self.pairs(one, other) {
             for (key, group) in one {
                 for (one, other) in group.iter().zip(other.get(&key).into_iter().flatten()) {
                     for path in differing_beyond_order(one, other) {

@@ -1,7 +1,7 @@
 //! Plans the faults that a search tries: single faults from the journal of a fault-free run, and
 //! second faults from the journals of runs with one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_api::resources::LEASES;
@@ -82,6 +82,12 @@ struct Second {
     place: Place,
 }
 
+/// A fault, and the step in which it begins.
+pub(crate) struct Single {
+    pub(crate) fault: Fault,
+    pub(crate) step: usize,
+}
+
 pub(crate) struct Planner<'a> {
     fault_free: Vec<Seen<'a>>,
     /// The places of `fault_free`.
@@ -110,7 +116,7 @@ impl<'a> Planner<'a> {
 
     /// Returns the single faults. Those that find the most bugs and give the shortest reports come
     /// first.
-    pub(crate) fn singles(&self) -> Vec<Fault> {
+    pub(crate) fn singles(&self) -> Vec<Single> {
         let mut faults = self.at_writes_and_events();
         faults.extend(self.restarts());
         faults.extend(self.crashes_before_writes());
@@ -127,7 +133,7 @@ impl<'a> Planner<'a> {
         all.filter(|seen| !is_bookkeeping(seen.subject()))
     }
 
-    fn at_writes_and_events(&self) -> Vec<Fault> {
+    fn at_writes_and_events(&self) -> Vec<Single> {
         let mut faults = Vec::new();
         for seen in self.work() {
             let kinds = if seen.subject().is_write() {
@@ -138,11 +144,11 @@ impl<'a> Planner<'a> {
                 continue;
             };
             for kind in kinds {
-                faults.push(self.aim(kind, seen, &self.fault_free));
+                faults.push(self.single(kind, seen));
             }
         }
         // Start with the faults that stay within one step.
-        faults.order_by_key(|fault| fault.steps.unwrap_or_default());
+        faults.order_by_key(|single| single.fault.steps.unwrap_or_default());
         faults
     }
 
@@ -176,20 +182,24 @@ impl<'a> Planner<'a> {
     }
 
     /// One restart after each step in which the controller changes something.
-    fn restarts(&self) -> Vec<Fault> {
+    fn restarts(&self) -> Vec<Single> {
         let changes = self.work().filter(|seen| seen.exchange.outcome.has_changed);
-        let steps: BTreeSet<u32> = changes.map(|seen| seen.step as u32).collect_set();
-        steps.into_iter().map(Fault::restart_after).collect()
+        let steps: BTreeSet<usize> = changes.map(|seen| seen.step).collect_set();
+        let restart = |step: usize| Single {
+            fault: Fault::restart_after(step as u32),
+            step,
+        };
+        steps.into_iter().map(restart).collect()
     }
 
-    fn crashes_before_writes(&self) -> Vec<Fault> {
+    fn crashes_before_writes(&self) -> Vec<Single> {
         let changes = self.work().filter(|seen| seen.exchange.outcome.has_changed);
         changes
-            .map(|seen| self.aim(Fault::crash_before(), seen, &self.fault_free))
+            .map(|seen| self.single(Fault::crash_before(), seen))
             .collect()
     }
 
-    fn at_reads(&self) -> Vec<Fault> {
+    fn at_reads(&self) -> Vec<Single> {
         let mut failed = BTreeSet::new();
         let mut delayed = BTreeSet::new();
         let mut faults = Vec::new();
@@ -197,11 +207,11 @@ impl<'a> Planner<'a> {
             // Taking an error for absence is only wrong if the object exists, so a read that finds
             // it counts apart from one that does not.
             if failed.insert((self.place(seen), seen.exchange.outcome.code)) {
-                faults.push(self.aim(Fault::error(500), seen, &self.fault_free));
+                faults.push(self.single(Fault::error(500), seen));
             }
             if delayed.insert((seen.subject().verb, &seen.subject().resource)) {
                 let delay = Fault::delay(self.pace.slow_read);
-                faults.push(self.aim(delay, seen, &self.fault_free));
+                faults.push(self.single(delay, seen));
             }
         }
         faults
@@ -219,7 +229,7 @@ impl<'a> Planner<'a> {
     }
 
     /// An error at the first Kubernetes Event that the controller publishes in each step.
-    fn at_published_events(&self) -> Vec<Fault> {
+    fn at_published_events(&self) -> Vec<Single> {
         let leases = LEASES.to_string();
         let mut steps = BTreeSet::new();
         let mut faults = Vec::new();
@@ -228,14 +238,14 @@ impl<'a> Planner<'a> {
             let is_published =
                 subject.is_write() && is_bookkeeping(subject) && subject.resource != leases;
             if is_published && steps.insert(seen.step) {
-                faults.push(self.aim(Fault::error(500), seen, &self.fault_free));
+                faults.push(self.single(Fault::error(500), seen));
             }
         }
         faults
     }
 
     /// For each step, the outages that start in it, with and without the next step meanwhile.
-    fn outages(&self) -> Vec<Fault> {
+    fn outages(&self) -> Vec<Single> {
         let mut faults = Vec::new();
         for step in 1..=self.last_step {
             let work: Vec<_> = self.work().filter(|seen| seen.step == step).collect();
@@ -256,7 +266,7 @@ impl<'a> Planner<'a> {
                 let Some(&start) = start else { continue };
                 for steps in 0..=u32::from(can_cover_next_step) {
                     let outage = Fault::for_steps(effect, steps, self.pace.outage);
-                    faults.push(self.aim(outage, start, &self.fault_free));
+                    faults.push(self.single(outage, start));
                 }
             }
         }
@@ -348,6 +358,14 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Makes a fault select a request or event of the fault-free run.
+    fn single(&self, kind: Fault, target: Seen<'_>) -> Single {
+        Single {
+            fault: self.aim(kind, target, &self.fault_free),
+            step: target.step,
+        }
+    }
+
     /// Makes a fault select `target`, which is one of `all`.
     fn aim(&self, kind: Fault, target: Seen<'_>, all: &[Seen<'_>]) -> Fault {
         let subject = target.subject();
@@ -383,6 +401,17 @@ fn kinds_for_unusual(request: &Exchange) -> Vec<Fault> {
         kinds.push(Fault::error(500));
     }
     kinds
+}
+
+/// Lets the steps take turns, so that a limit on the runs or on their time leaves none of them out
+/// entirely. The faults of each step keep their order.
+pub(crate) fn alternate_steps(singles: &mut [Single]) {
+    let mut turns: BTreeMap<usize, usize> = BTreeMap::new();
+    singles.order_by_key(|single| {
+        let turn = turns.entry(single.step).or_default();
+        *turn += 1;
+        *turn
+    });
 }
 
 /// Returns plans of a first and a second fault. The paths take turns, so that a limit on the number

@@ -195,7 +195,7 @@ pub(crate) fn plan_text(plan: &[Fault]) -> String {
     )
 }
 
-fn describe_step(steps: &[Step], step: usize) -> String {
+pub(crate) fn describe_step(steps: &[Step], step: usize) -> String {
     if step == 0 {
         steps[0].name.clone()
     } else {

@@ -9,6 +9,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ use super::compare::{Comparison, Problem, State};
 use super::controller::{Account, Link, Start, Supervisor, panic_text};
 use super::pace::Pace;
 use super::quiet::{self, NeverQuiet};
-use super::{noise, remains, report};
+use super::{idle, noise, remains, report};
 
 pub type StepResult = Result<(), Box<dyn std::error::Error>>;
 type Action = Box<dyn Fn(Arc<MemberSet>) -> LocalBoxFuture<'static, StepResult> + Send + Sync>;
@@ -115,11 +116,21 @@ pub struct Scenario {
     pub stop: CancellationToken,
 }
 
+/// What a run does with its state after each step.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose<'a> {
+    /// It records the state, after the full quiet period. If `earlier` has the states of another
+    /// such run, it first gives the controller time to create and delete the same things.
+    Record { earlier: &'a [State] },
+    /// It requires these states.
+    Compare { expected: &'a [State] },
+}
+
 /// A finished run.
 pub(crate) struct Run {
     pub(crate) began: Instant,
     pub(crate) journal: Vec<Record>,
-    /// The state after each step. It is only recorded in a run without expected states.
+    /// The state after each step. It is empty in a run that compares its states.
     pub(crate) states: Vec<State>,
     /// Whether the run was compared with the states of another.
     pub(crate) is_compared: bool,
@@ -190,8 +201,7 @@ impl Scenario {
         }
     }
 
-    /// Runs all steps, and compares the state after each with `expected`. Without `expected`, the
-    /// run waits for the full quiet period after every step.
+    /// Runs all steps under a plan of faults.
     ///
     /// The runtime is dropped at the end of the run, which stops all of the controller's tasks and
     /// processes.
@@ -199,14 +209,14 @@ impl Scenario {
         &self,
         seed: u64,
         plan: &[Fault],
-        expected: Option<&[State]>,
+        purpose: Purpose<'_>,
     ) -> ClusterResult<Run> {
         let runtime = self.runtime().map_err(|source| {
             Error::new(ErrorKind::Runtime, "cannot create a runtime").because(source)
         })?;
         runtime.block_on(Box::pin(async {
             let cluster = (self.start_cluster)(seed).await?;
-            let run = self.run_in(&cluster, plan, expected).await;
+            let run = self.run_in(&cluster, plan, purpose).await;
             cluster.shutdown().await;
             run
         }))
@@ -253,7 +263,7 @@ impl Scenario {
         &self,
         cluster: &Arc<MemberSet>,
         plan: &[Fault],
-        expected: Option<&[State]>,
+        purpose: Purpose<'_>,
     ) -> ClusterResult<Run> {
         let interrupted = || Error::new(ErrorKind::Stopped, "it was interrupted");
         let link = self.stop.run_until_cancelled(self.install(cluster)).await;
@@ -271,6 +281,12 @@ impl Scenario {
             link,
         };
         let mut states = Vec::new();
+        let steps = async {
+            match purpose {
+                Purpose::Record { earlier } => running.record_steps(earlier, &mut states).await,
+                Purpose::Compare { expected } => running.compare_steps(expected).await,
+            }
+        };
         let verdict = tokio::select! {
             biased;
             () = self.stop.cancelled() => return Err(interrupted()),
@@ -279,9 +295,7 @@ impl Scenario {
                 return Err(Error::new(failure.kind(), format!("{failure}{output}")));
             }
             broken = running.follow() => Verdict::from(broken),
-            outcome = running.steps(expected, &mut states) => {
-                outcome.err().unwrap_or(Verdict::Passed)
-            }
+            outcome = steps => outcome.err().unwrap_or(Verdict::Passed),
         };
         let (journal, _) = injector.journal(0);
         let rules = injector.rules().into_iter();
@@ -299,7 +313,7 @@ impl Scenario {
             began,
             journal,
             states,
-            is_compared: expected.is_some(),
+            is_compared: matches!(purpose, Purpose::Compare { .. }),
             happened: happened.map(|rule| rule.fault).collect(),
             verdict,
             step: step.unwrap_or_default(),
@@ -339,11 +353,54 @@ impl Running<'_> {
         Ok(state.clone())
     }
 
-    async fn steps(
+    /// Runs the steps without faults. A state that looks unfinished gets the same patience as in a
+    /// run with faults, because a controller may pause for longer than the quiet period.
+    async fn record_steps(
         &self,
-        expected: Option<&[State]>,
+        mut earlier: &[State],
         states: &mut Vec<State>,
     ) -> Result<(), Verdict> {
+        let Scenario {
+            steps,
+            pace,
+            comparison,
+            ..
+        } = self.scenario;
+        let injector = &self.link.injector;
+        for (index, step) in steps.iter().enumerate() {
+            injector.record(Recorded::Step(index));
+            self.perform(step).await?;
+            let mut state = self.quiet(pace.quiet_period).await?;
+            let since = Instant::now();
+            loop {
+                let mut problems = self.problems(&state, None);
+                let mut is_idle = false;
+                if index + 1 == steps.len() {
+                    let (journal, _) = injector.journal(0);
+                    problems.extend(remains::find(&journal, &state, comparison));
+                    is_idle = idle::check(&journal).is_err();
+                }
+                let agrees = earlier.get(index).is_none_or(|earlier| {
+                    let found = comparison.disagreements(from_ref(earlier), from_ref(&state));
+                    found.is_empty()
+                });
+                if problems.is_empty() && !is_idle && agrees {
+                    break;
+                }
+                if since.elapsed() >= pace.patience {
+                    require_none(problems)?;
+                    // The earlier run may be the one that is wrong, so do not wait for it again.
+                    earlier = &[];
+                    break;
+                }
+                state = self.quiet(pace.short_quiet()).await?;
+            }
+            states.push(state);
+        }
+        Ok(())
+    }
+
+    async fn compare_steps(&self, expected: &[State]) -> Result<(), Verdict> {
         let Scenario {
             steps,
             pace,
@@ -357,16 +414,7 @@ impl Running<'_> {
             injector.record(Recorded::Step(index));
             self.perform(step).await?;
             let is_last = index + 1 == steps.len();
-            let Some(expected) = expected.map(|states| &states[index]) else {
-                let state = self.quiet(pace.quiet_period).await?;
-                let mut problems = self.problems(&state, None);
-                if is_last {
-                    problems.extend(remains::find(&injector.journal(0).0, &state, comparison));
-                }
-                states.push(state);
-                require_none(problems)?;
-                continue;
-            };
+            let expected = &expected[index];
             let mut state = self.quiet(pace.short_quiet()).await?;
             // Let a deletion finish, as a user would, because the next step may recreate the
             // object.

@@ -1,13 +1,14 @@
-//! The order of a search's runs: three without faults, then single faults, second faults and random
-//! pairs, within limits on their number and their time.
+//! The order of a search's runs: at least three without faults, then single faults, second faults and
+//! random pairs, within limits on their number and their time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::panic::resume_unwind;
 use std::time::{Duration, Instant};
 
 use coracle_api::Registry;
 use coracle_server::fault::{Fault, Subject};
+use coracle_why::{Untested, line, pluralize};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -15,7 +16,7 @@ use super::compare::{Problem, State};
 use super::idle;
 use super::plans::{self, ErrorPath, Planner};
 use super::report::{self, Origin, REPLAY, Report, plan_text};
-use super::run::{Run, Scenario, Verdict};
+use super::run::{Purpose, Run, Scenario, Verdict};
 
 pub const CANNOT_RUN: &str = "the search cannot run";
 
@@ -27,6 +28,11 @@ pub const SECOND_FAULTS_MAX: usize = 100;
 /// The maximum number of further fault-free runs that show whether an order is random. Go reverses
 /// a map with two entries only one time in eight, and this many runs miss that once in 200 searches.
 const ORDER_RUNS_MAX: u64 = 40;
+/// The maximum number of fault-free runs that are repeated because two disagree in what exists.
+/// Either of them may have been too short, and so may one repetition.
+const REPETITIONS_MAX: usize = 4;
+/// The maximum number of plans that are named as inconclusive.
+const PLANS_SHOWN: usize = 3;
 /// The maximum number of replicas. Two already show what leader election can get wrong.
 const REPLICAS_MAX: usize = 5;
 /// The maximum number of threads, each of which holds a whole cluster.
@@ -35,7 +41,7 @@ const THREADS_MAX: usize = 64;
 const STACK_BYTES: usize = 8 << 20;
 
 /// Statistics of a search that found no bug.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SearchSummary {
     /// The number of writes that the controller made in a run without faults.
@@ -49,6 +55,15 @@ pub struct SearchSummary {
     pub void: usize,
     /// The number of further runs that were planned, but left out because of a limit.
     pub skipped: usize,
+    /// What the search has not tested:
+    ///
+    /// | name | meaning |
+    /// | --- | --- |
+    /// | `step/N` | No conclusive run had a fault in this step. Step 0 is the controller's start. |
+    /// | `skipped-runs` | The limit on all runs, or on their time, has left some out. |
+    /// | `inconclusive-runs` | Some runs were inconclusive. |
+    /// | `unstable-fields` | The runs without faults kept disagreeing about what exists. |
+    pub untested: Untested,
 }
 
 impl fmt::Display for SearchSummary {
@@ -59,6 +74,7 @@ impl fmt::Display for SearchSummary {
             runs,
             void,
             skipped,
+            untested,
         } = self;
         write!(
             f,
@@ -67,16 +83,18 @@ impl fmt::Display for SearchSummary {
         if *skipped > 0 {
             write!(f, "; the limits left out {skipped} more")?;
         }
-        Ok(())
+        write!(f, "{untested}")
     }
 }
 
-/// A bug, or the reason why a search cannot run. `Display` and `Debug` print the whole report.
+/// A bug, what a search has not tested, or the reason why it cannot run. `Display` and `Debug` print
+/// the whole report.
 pub struct SearchFailure {
     plan: Vec<Fault>,
     problems: Vec<String>,
-    /// The report, or just the reason if there are no problems.
+    /// The report, or just the reason if the search cannot run.
     text: String,
+    summary: Option<Box<SearchSummary>>,
 }
 
 impl SearchFailure {
@@ -85,9 +103,15 @@ impl SearchFailure {
         &self.plan
     }
 
-    /// Returns the problems, one line each. The list is empty if the search could not run.
+    /// Returns the problems, one line each. The list is empty if the search has found no bug.
     pub fn problems(&self) -> &[String] {
         &self.problems
+    }
+
+    /// Returns the summary if the search has found no bug, and fails only because
+    /// [`SearchSummary::untested`] has an entry that is not accepted.
+    pub fn summary(&self) -> Option<&SearchSummary> {
+        self.summary.as_deref()
     }
 
     #[doc(hidden)]
@@ -96,13 +120,15 @@ impl SearchFailure {
             plan: Vec::new(),
             problems: Vec::new(),
             text: reason.to_string(),
+            summary: None,
         }
     }
 
-    /// Returns why the search could not run, or `None` if it has found a bug.
+    /// Returns why the search could not run, or `None` if it has run.
     #[doc(hidden)]
     pub fn reason(&self) -> Option<&str> {
-        self.problems.is_empty().then_some(self.text.as_str())
+        let has_run = !self.problems.is_empty() || self.summary.is_some();
+        (!has_run).then_some(self.text.as_str())
     }
 }
 
@@ -139,6 +165,8 @@ pub struct Search {
     pub threads: usize,
     pub filter: Box<dyn Fn(&Fault) -> bool + Send + Sync>,
     pub replay: Option<String>,
+    /// It has no entries yet, only the names that the user accepts.
+    pub untested: Untested,
     pub origin: Origin,
     /// Gets one line at the start of each run.
     pub progress: fn(&str),
@@ -162,6 +190,10 @@ struct Exploration<'a> {
     planner: Planner<'a>,
     began: Instant,
     summary: SearchSummary,
+    /// The number of runs that the limit on all runs or on their time has left out.
+    cut_off: usize,
+    /// The plans of the inconclusive runs.
+    inconclusive: Vec<String>,
 }
 
 /// What remains of a run that found no bug.
@@ -182,6 +214,7 @@ impl Search {
             threads: 1,
             filter: Box::new(|_| true),
             replay: None,
+            untested: Untested::default(),
             origin,
             progress: |_| (),
             order_runs: Mutex::new(0),
@@ -208,7 +241,7 @@ impl Search {
 
         // The first fault-free run defines the states that all other runs must reach.
         (self.progress)("run 1 of 3 without faults");
-        let expected = self.attempt(self.seed, &[], None)?;
+        let mut expected = self.record(self.seed, &[])?;
         let registry = expected.states[expected.step].view.registry();
         self.check_ignored(&registry)?;
         let replay = replay.map(|plan| checked(plan, &registry)).transpose()?;
@@ -219,7 +252,16 @@ impl Search {
 
         // A second fault-free run with another seed shows what varies between correct runs.
         (self.progress)("run 2 of 3 without faults");
-        let other = self.attempt(self.seed.wrapping_add(1), &[], None)?;
+        let mut other = self.record(self.seed.wrapping_add(1), &expected.states)?;
+        let mut untested = self.untested.clone();
+        let unstable = self.repeat_until_agreement(&mut expected, &mut other)?;
+        if !unstable.is_empty() {
+            let reason = format!(
+                "only some runs without faults have {}",
+                line(&unstable.join(", "))
+            );
+            untested.add("unstable-fields", reason);
+        }
         self.scenario
             .comparison
             .learn(&expected.states, &other.states);
@@ -231,7 +273,7 @@ impl Search {
             expected: &expected,
             fault_free: None,
         };
-        let fault_free = self.attempt(self.seed, &[], Some(baseline))?;
+        let fault_free = self.attempt(&[], baseline)?;
         baseline.fault_free = Some(&fault_free);
 
         let count = |is: fn(&Subject) -> bool| {
@@ -247,8 +289,11 @@ impl Search {
             summary: SearchSummary {
                 writes: count(Subject::is_write),
                 events: count(Subject::is_event),
+                untested,
                 ..SearchSummary::default()
             },
+            cut_off: 0,
+            inconclusive: Vec::new(),
         };
         match replay {
             Some(plan) => exploration.replay(&plan),
@@ -279,40 +324,75 @@ impl Search {
         }
     }
 
-    /// Performs one run, and compares it with the baseline if there is one.
-    fn attempt(
+    /// Performs a run without faults, and keeps its states. `earlier` has those of another, if any.
+    fn record(&self, seed: u64, earlier: &[State]) -> Result<Run, SearchFailure> {
+        let run = self.scenario.run(seed, &[], Purpose::Record { earlier });
+        let run = run.map_err(SearchFailure::invalid)?;
+        match &run.verdict {
+            Verdict::Failed(problems) => Err(self.bug(&run, problems, None)),
+            _ => Ok(run),
+        }
+    }
+
+    /// Repeats two fault-free runs in turn until the same objects and fields exist in both. What one
+    /// of them lacks would otherwise pass for random, and hide a bug that loses it. Returns what
+    /// they still disagree about.
+    fn repeat_until_agreement(
         &self,
-        seed: u64,
-        plan: &[Fault],
-        baseline: Option<Baseline<'_>>,
-    ) -> Result<Run, SearchFailure> {
-        let expected = baseline.map(|baseline| &baseline.expected.states[..]);
-        let run = self
-            .scenario
-            .run(seed, plan, expected)
-            .map_err(SearchFailure::invalid)?;
+        expected: &mut Run,
+        other: &mut Run,
+    ) -> Result<Vec<String>, SearchFailure> {
+        let comparison = &self.scenario.comparison;
+        let mut disagreements = comparison.disagreements(&expected.states, &other.states);
+        for repetition in 0..REPETITIONS_MAX {
+            let Some(example) = disagreements.first() else {
+                break;
+            };
+            (self.progress)(&format!(
+                "repeating a run without faults, because only one has {example}"
+            ));
+            // The later run has already waited for what the earlier one has.
+            if repetition.is_multiple_of(2) {
+                *expected = self.record(self.seed, &other.states)?;
+            } else {
+                *other = self.record(self.seed.wrapping_add(1), &expected.states)?;
+            }
+            disagreements = comparison.disagreements(&expected.states, &other.states);
+        }
+        Ok(disagreements)
+    }
+
+    /// Performs one run, and compares it with the baseline.
+    fn attempt(&self, plan: &[Fault], baseline: Baseline<'_>) -> Result<Run, SearchFailure> {
+        let expected = &baseline.expected.states[..];
+        let run = self.scenario.run(self.seed, plan, Purpose::Compare { expected });
+        let run = run.map_err(SearchFailure::invalid)?;
         let Verdict::Failed(problems) = &run.verdict else {
             return Ok(run);
         };
-        if let Some(expected) = expected
-            && self.are_random_orders(problems, expected)?
-        {
+        if self.are_random_orders(problems, expected)? {
             // The run has ended early. It cannot fail for the same fields again.
-            return self.attempt(seed, plan, baseline);
+            return self.attempt(plan, baseline);
         }
+        Err(self.bug(&run, problems, baseline.fault_free))
+    }
+
+    /// Reports a failed run. `usual` is a fault-free run to compare its writes with.
+    fn bug(&self, run: &Run, problems: &[Problem], usual: Option<&Run>) -> SearchFailure {
         let report = Report {
             steps: &self.scenario.steps,
             origin: &self.origin,
-            run: &run,
+            run,
             problems,
-            usual: baseline.and_then(|baseline| baseline.fault_free),
+            usual,
         };
         let words = problems.iter().map(|problem| problem.words.clone());
-        Err(SearchFailure {
+        SearchFailure {
             text: report.render(),
             problems: words.collect(),
             plan: run.happened.clone(),
-        })
+            summary: None,
+        }
     }
 
     /// Returns whether all problems are orders that differ without faults too. The first runs may
@@ -336,7 +416,7 @@ impl Search {
             (self.progress)(&format!(
                 "run {runs} of up to {ORDER_RUNS_MAX} without faults, to see if an order is random"
             ));
-            let other = self.attempt(self.seed.wrapping_add(1 + *runs), &[], None)?;
+            let other = self.record(self.seed.wrapping_add(1 + *runs), expected)?;
             comparison.learn_orders(expected, &other.states);
         }
         Ok(true)
@@ -357,36 +437,53 @@ fn checked(plan: Vec<Fault>, registry: &Registry) -> Result<Vec<Fault>, SearchFa
 }
 
 impl Exploration<'_> {
-    fn replay(self, plan: &[Fault]) -> SearchResult {
+    fn replay(mut self, plan: &[Fault]) -> SearchResult {
         let search = self.search;
         (search.progress)(&format!("run 1 of 1: {}", plan_text(plan)));
-        let run = search.attempt(search.seed, plan, Some(self.baseline))?;
+        let run = search.attempt(plan, self.baseline)?;
         if run.happened.len() < plan.len() {
             return Err(SearchFailure::invalid(format!(
                 "a fault of {} never happens; search again without the plan",
                 plan_text(plan)
             )));
         }
-        Ok(SearchSummary {
-            runs: usize::from(!plan.is_empty()),
-            void: matches!(run.verdict, Verdict::Void).into(),
-            ..self.summary
-        })
+        self.summary.runs = usize::from(!plan.is_empty());
+        if matches!(run.verdict, Verdict::Void) {
+            self.inconclusive.push(plan_text(plan));
+        }
+        self.conclude()
     }
 
     fn try_all(mut self) -> SearchResult {
         let search = self.search;
         let mut singles = self.planner.singles();
-        singles.retain(&search.filter);
+        singles.retain(|single| (search.filter)(&single.fault));
         if singles.is_empty() {
             return Err(SearchFailure::invalid(
                 "its filter accepts no fault; to run only without faults, replay the plan []",
             ));
         }
+        if search.time_limit.is_some() || singles.len() > search.runs_max {
+            plans::alternate_steps(&mut singles);
+        }
         // All single faults are tried first, so neither half of a failing pair fails on its own.
-        let alone: Vec<_> = singles.iter().map(|fault| vec![fault.clone()]).collect();
-        let error_paths = self.try_each(&alone)?;
+        let faults: Vec<Fault> = singles.iter().map(|single| single.fault.clone()).collect();
+        let alone: Vec<_> = faults.iter().map(|fault| vec![fault.clone()]).collect();
+        let mut untested_steps: BTreeSet<usize> = singles.iter().map(|one| one.step).collect();
+        let mut error_paths = Vec::new();
+        for (single, passed) in singles.iter().zip(self.try_each(&alone)?) {
+            if !passed.is_void {
+                untested_steps.remove(&single.step);
+            }
+            error_paths.extend(passed.error_path);
+        }
+        for step in untested_steps {
+            let name = report::describe_step(&search.scenario.steps, step);
+            let reason = format!("no conclusive run had a fault in {name}");
+            self.summary.untested.add(format!("step/{step}"), reason);
+        }
 
+        // The second faults are a sample, so their own limit leaves nothing untested.
         let mut seconds = plans::with_second_faults(&error_paths);
         seconds.retain(|plan| plan.iter().all(&search.filter));
         self.summary.skipped += seconds.len().saturating_sub(search.second_faults);
@@ -394,38 +491,66 @@ impl Exploration<'_> {
         self.try_each(&seconds)?;
 
         let count = search.pairs.min(search.runs_max);
-        self.summary.skipped += search.pairs - count;
-        self.try_each(&plans::pairs(&singles, count, search.seed))?;
+        self.cut_off += search.pairs - count;
+        self.try_each(&plans::pairs(&faults, count, search.seed))?;
 
-        let summary = self.summary;
-        if summary.runs == 0 && summary.skipped > 0 {
+        if self.summary.runs == 0 {
             return Err(SearchFailure::invalid(
                 "its limits leave no room for a run with faults",
             ));
         }
-        if summary.runs > 0 && summary.void == summary.runs {
+        if self.inconclusive.len() == self.summary.runs {
             return Err(SearchFailure::invalid(
                 "every run is inconclusive, because its fault never happens or a step fails during \
                  a watch fault or an outage; does a step depend on the controller's work?",
             ));
         }
-        Ok(summary)
+        self.conclude()
     }
 
-    /// Runs as many of the plans as the limits allow, and counts them. Returns the error paths of
-    /// the runs with a single fault.
-    fn try_each(&mut self, plans: &[Vec<Fault>]) -> Result<Vec<ErrorPath>, SearchFailure> {
+    /// Gives the verdict of a search that has found no bug.
+    fn conclude(self) -> SearchResult {
+        let mut summary = self.summary;
+        summary.skipped += self.cut_off;
+        summary.void = self.inconclusive.len();
+        if self.cut_off > 0 {
+            let runs = pluralize(self.cut_off, "run");
+            let reason = format!("the limit on the runs or on their time has left out {runs}");
+            summary.untested.add(Untested::SKIPPED_RUNS, reason);
+        }
+        if summary.void > 0 {
+            let shown = self.inconclusive[..summary.void.min(PLANS_SHOWN)].join(" ");
+            let reason = format!(
+                "in {}, the fault never happened or a step failed meanwhile, as with {shown}",
+                pluralize(summary.void, "run")
+            );
+            summary.untested.add("inconclusive-runs", reason);
+        }
+        if summary.untested.unaccepted().is_empty() {
+            return Ok(summary);
+        }
+        Err(SearchFailure {
+            plan: Vec::new(),
+            problems: Vec::new(),
+            text: format!("{summary}\n{}", Untested::ADVICE),
+            summary: Some(Box::new(summary)),
+        })
+    }
+
+    /// Runs as many of the plans as the limits allow, and counts them. Returns what remains of
+    /// those runs, in the order of the plans.
+    fn try_each(&mut self, plans: &[Vec<Fault>]) -> Result<Vec<Passed>, SearchFailure> {
         let room = self.search.runs_max.saturating_sub(self.summary.runs);
         let outcomes = self.in_parallel(&plans[..plans.len().min(room)]);
-        self.summary.skipped += plans.len() - outcomes.len();
-        let mut error_paths = Vec::new();
-        for outcome in outcomes {
-            let passed = outcome?;
-            self.summary.runs += 1;
-            self.summary.void += usize::from(passed.is_void);
-            error_paths.extend(passed.error_path);
+        let passed: Vec<Passed> = outcomes.into_iter().collect::<Result<_, _>>()?;
+        self.summary.runs += passed.len();
+        self.cut_off += plans.len() - passed.len();
+        for (plan, passed) in plans.iter().zip(&passed) {
+            if passed.is_void {
+                self.inconclusive.push(plan_text(plan));
+            }
         }
-        Ok(error_paths)
+        Ok(passed)
     }
 
     /// Returns the outcomes in the order of the plans, up to a failure or the time limit. Threads
@@ -478,7 +603,7 @@ impl Exploration<'_> {
 
     fn try_one(&self, plan: &[Fault]) -> Result<Passed, SearchFailure> {
         let search = self.search;
-        let run = search.attempt(search.seed, plan, Some(self.baseline))?;
+        let run = search.attempt(plan, self.baseline)?;
         let is_void = run.happened.is_empty() || matches!(run.verdict, Verdict::Void);
         let has_error_path = plan.len() == 1 && !is_void && search.second_faults > 0;
         Ok(Passed {

@@ -11,6 +11,7 @@
 //! | `pool` | the threads of the runs, and the detection of a run that stands still |
 //! | `run` | one run: a new cluster, the application, a plan and the checks |
 //! | `application` | what a run reads from the cluster: readiness, and the targets of faults |
+//! | `cron` | the times at which the clock starts, so that CronJobs run |
 //! | `disruption`, `trigger`, `plan` | faults, the calls that they wait for, and their times |
 //! | `kind`, `planner` | the plan of a seed |
 //! | `watcher` | what the pods do during a run, and the triggers that this fires |
@@ -21,6 +22,7 @@
 
 mod application;
 mod client;
+mod cron;
 mod disruption;
 mod exercise;
 mod job;

@@ -43,6 +43,12 @@ impl Profile {
         }
     }
 
+    /// Returns whether a container of this group has started.
+    pub(crate) fn has_run(&self, group: &FaultTarget) -> bool {
+        let mut starts = self.first_starts.iter().chain(&self.later_starts);
+        starts.any(|start| start.pod.group == *group)
+    }
+
     /// Returns whether the application's pods send each other messages.
     pub(crate) fn has_peers(&self) -> bool {
         !self.peers.is_empty()

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_runtime::FaultTarget;
-use coracle_why::pluralize;
+use coracle_why::{Untested, pluralize};
 
 use crate::exercise::Exercise;
 use crate::plan::Plan;
@@ -52,6 +52,7 @@ pub struct Summary {
     pub(crate) situations: BTreeMap<String, Occurrences>,
     pub(crate) exercised: BTreeMap<Exercise, Occurrences>,
     pub(crate) spared: BTreeSet<FaultTarget>,
+    pub(crate) untested: Untested,
     pub(crate) first_seed: u64,
     /// The highest seed, with its plan and its timeline.
     pub(crate) seed: u64,
@@ -87,6 +88,19 @@ impl Summary {
         &self.spared
     }
 
+    /// Returns what the seeds have not tested:
+    ///
+    /// | name | meaning |
+    /// | --- | --- |
+    /// | a workload or a pod, such as `cronjob/report` | It never ran, or the seeds chose the faults and none hit it. |
+    /// | `situation/NAME` | This marked situation never occurred. |
+    /// | `skipped-runs` | The time budget was used up before the requested number of seeds. |
+    ///
+    /// A single seed is not expected to hit every workload, or to reach every situation.
+    pub fn untested(&self) -> &Untested {
+        &self.untested
+    }
+
     /// Returns the plan and the timeline of the highest seed, as indented lines.
     pub fn last_run(&self, detail: Detail) -> String {
         format!(
@@ -99,7 +113,7 @@ impl Summary {
 }
 
 /// Formats as `500 seeds pass, with 1612 faults`, followed by a line for each exercise and each
-/// spared workload if there were faults, and for each situation.
+/// spared workload if there were faults, for each situation, and for whatever was not tested.
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let faults = pluralize(self.progress.faults, "fault");
@@ -122,7 +136,7 @@ impl fmt::Display for Summary {
         for (name, occurrences) in &self.situations {
             write!(f, "\n  {name}: {occurrences}")?;
         }
-        Ok(())
+        write!(f, "{}", self.untested)
     }
 }
 
@@ -216,10 +230,9 @@ pub enum SimulationError {
     /// A check fails.
     #[error("{0}")]
     Bug(Box<Finding>),
-    /// All seeds pass, but a situation that a program marks has occurred under none of them. So
-    /// they have not tested what its author meant them to.
-    #[error("a marked situation never occurred, although {0}")]
-    NeverOccurred(Box<Summary>),
+    /// No seed fails, but [`Summary::untested`] has an entry that is not accepted.
+    #[error("not everything was tested, although {summary}\n{advice}", summary = .0, advice = Untested::ADVICE)]
+    Untested(Box<Summary>),
     /// A container needs the image with this name, and the cluster's builder lacks it.
     #[error("the image {0:?} is missing, and a simulation pulls no images")]
     MissingImage(String),

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use coracle_api::resources::{CRON_JOBS, PODS};
 use coracle_api::{ObjectKey, UserInfo};
-use coracle_base::caught;
+use coracle_base::{Timestamp, caught};
 use coracle_member::member_set::MemberSet;
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_runtime::FaultTarget;
@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, Topology};
+use crate::cron::Calendar;
 use crate::exercise::Exercise;
 use crate::job::CheckJob;
 use crate::plan::{Plan, PlannedFault};
@@ -46,8 +47,11 @@ const SETTLE: Duration = Duration::from_secs(10);
 const SHUTDOWN_WAIT: Duration = Duration::from_mins(2);
 
 /// The input of a run.
+#[derive(Clone)]
 pub(crate) struct Task {
     pub(crate) seed: u64,
+    /// `None` stands for the usual start of a virtual clock.
+    pub(crate) clock_start: Option<Timestamp>,
     /// The length of the period in which faults begin.
     pub(crate) window: Duration,
     /// What the application has done in the run without faults.
@@ -56,12 +60,22 @@ pub(crate) struct Task {
     pub(crate) plan: Option<Plan>,
 }
 
+impl Task {
+    pub(crate) fn with_plan(&self, plan: &Plan) -> Self {
+        Self {
+            plan: Some(plan.clone()),
+            ..self.clone()
+        }
+    }
+}
+
 /// The result of a run.
 #[derive(Default)]
 pub(crate) struct Outcome {
     pub(crate) seed: u64,
     pub(crate) verdict: Verdict,
     pub(crate) topology: Topology,
+    pub(crate) calendar: Calendar,
     pub(crate) plan: Plan,
     /// The faults of the plan that the run has come to inject.
     pub(crate) injected: Vec<Injected>,
@@ -187,7 +201,7 @@ async fn pulse(shared: &Shared) -> Infallible {
 
 async fn on_new_cluster(scenario: &Scenario, task: &Task, shared: &Shared) -> Result<(), Error> {
     let began = Instant::now();
-    let cluster = (scenario.driver.start)(task.seed).await?;
+    let cluster = (scenario.driver.start)(task.seed, task.clock_start).await?;
     let run = Run {
         scenario,
         task,
@@ -393,6 +407,7 @@ impl Run<'_> {
         })?;
         let mut outcome = self.shared.outcome.lock();
         outcome.topology = topology;
+        outcome.calendar = Calendar::of(&view, self.cluster.process.clock.now().wall);
         outcome.plan.clone_from(&plan);
         Ok(plan)
     }

@@ -5,10 +5,12 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_base::Timestamp;
 use coracle_manifest::Manifest;
 use coracle_member::member_set::MemberSet;
 use coracle_member_handle::ClusterResult;
 use coracle_runtime::{FaultTarget, canonical_image_name};
+use coracle_why::Untested;
 use futures_util::future::LocalBoxFuture;
 
 use crate::application::workload_target;
@@ -48,8 +50,9 @@ impl fmt::Debug for Closure {
 /// What the crate `coracle` provides from the cluster's builder.
 #[expect(missing_debug_implementations, reason = "it holds a closure")]
 pub struct Driver {
-    /// Starts a cluster under virtual time, with the given seed and with a trace.
-    pub start: Box<dyn Fn(u64) -> Started + Send + Sync>,
+    /// Starts a cluster under virtual time, with a trace. The arguments are its seed, and the time
+    /// at which its clock starts unless that is the default.
+    pub start: Box<dyn Fn(u64, Option<Timestamp>) -> Started + Send + Sync>,
     pub apply: fn(Arc<MemberSet>, Manifest) -> Applied,
     /// The image names of the host's functions.
     pub functions: Vec<String>,
@@ -73,6 +76,8 @@ pub struct Options {
     pub timeout: Duration,
     pub threads: usize,
     pub stall_timeout: Option<Duration>,
+    /// It has no entries yet, only the names that the user accepts.
+    pub untested: Untested,
 }
 
 impl Default for Options {
@@ -93,6 +98,7 @@ impl Default for Options {
             timeout: TIMEOUT,
             threads: 0,
             stall_timeout: None,
+            untested: Untested::default(),
         }
     }
 }

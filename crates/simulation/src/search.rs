@@ -1,4 +1,4 @@
-//! The order of a simulation's runs: one without faults, then each seed, and after a failure the
+//! The order of a simulation's runs: those without faults, then each seed, and after a failure the
 //! smaller plans and a replay.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,9 +6,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_base::exact_duration;
+use coracle_base::{Timestamp, exact_duration};
 use coracle_runtime::FaultTarget;
+use coracle_why::Untested;
 
+use crate::application::Topology;
+use crate::cron::Calendar;
 use crate::exercise::Exercise;
 use crate::plan::{Plan, PlannedFault};
 use crate::planner::{self, Choices};
@@ -26,6 +29,9 @@ use crate::situation::{Occurrences, Situations};
 const FAULT_FREE_SEED: u64 = 0;
 /// A check that ends sooner than this leaves no time for a fault.
 const WINDOW_MIN: Duration = Duration::from_millis(10);
+/// The maximum number of times at which the clock is started for a CronJob. Each takes a run without
+/// faults, and its share of the seeds.
+const CLOCK_STARTS_MAX: usize = 16;
 
 /// Runs a simulation. `observer` is called on this thread, about ten times a second.
 pub fn simulate(
@@ -36,49 +42,114 @@ pub fn simulate(
     let scenario = Arc::new(Scenario::new(options, driver)?);
     let mut search = Search {
         pool: Pool::new(Arc::clone(&scenario), observer),
-        window: scenario.window(Duration::ZERO),
         scenario: &scenario,
-        profile: Profile::default(),
+        baselines: Vec::new(),
     };
-    let mut fault_free = search.run_without_faults()?;
-    search.window = scenario.window(fault_free.checks_took);
-    search.profile.clone_from(&fault_free.profile);
-    for start in &search.profile.later_starts {
-        fault_free.topology.expect(&start.pod);
-    }
-    search.check_faults_can_happen(&fault_free)?;
-    search.run_seeds(fault_free.topology.groups)
+    search.baselines = search.run_baselines()?;
+    search.check_faults_can_happen(&search.baselines[0])?;
+    search.run_seeds()
 }
 
 struct Search<'a> {
     scenario: &'a Scenario,
     pool: Pool<'a>,
+    /// One for each time at which the clock starts. It is empty only until they have all passed.
+    baselines: Vec<Baseline>,
+}
+
+/// What a run without faults has shown, for the seeds whose clock starts at the same time.
+struct Baseline {
+    clock_start: Option<Timestamp>,
+    /// How long the cluster and the application took to start.
+    startup: Duration,
     /// The length of the period in which faults begin.
     window: Duration,
     profile: Profile,
+    topology: Topology,
+    calendar: Calendar,
+}
+
+impl Baseline {
+    fn is_due_early(&self, cron_job: &FaultTarget) -> bool {
+        self.calendar.is_due_early(cron_job, self.window)
+    }
+}
+
+/// The seeds take turns with the baselines. The choice depends only on the seed, so that it replays.
+fn task_of(baselines: &[Baseline], seed: u64, plan: Option<Plan>) -> Task {
+    let baseline = &baselines[(seed % baselines.len() as u64) as usize];
+    Task {
+        seed,
+        clock_start: baseline.clock_start,
+        window: baseline.window,
+        profile: baseline.profile.clone(),
+        plan,
+    }
 }
 
 impl Search<'_> {
-    fn task(&self, seed: u64, plan: &Plan) -> Task {
-        Task {
-            seed,
-            window: self.window,
-            profile: self.profile.clone(),
-            plan: Some(plan.clone()),
+    /// Runs without faults from the usual time, and then from just before each CronJob that is not
+    /// due in any run so far.
+    fn run_baselines(&mut self) -> Result<Vec<Baseline>, SimulationError> {
+        let usual = self.run_without_faults(None)?;
+        let (early, late): (Vec<_>, Vec<_>) = usual
+            .calendar
+            .latest_first()
+            .into_iter()
+            .partition(|cron_job| usual.is_due_early(cron_job));
+        let mut baselines: Vec<Baseline> = Vec::new();
+        let mut starts_left = CLOCK_STARTS_MAX;
+        for cron_job in late {
+            if starts_left == 0 || baselines.iter().any(|one| one.is_due_early(&cron_job)) {
+                continue;
+            }
+            starts_left -= 1;
+            let time_zero = usual.calendar.just_before(&cron_job, usual.window);
+            let baseline = self.run_without_faults(Some(time_zero - usual.startup))?;
+            // No clock helps `@every 1h`, for example, which counts from the CronJob's creation.
+            if baseline.profile.has_run(&cron_job) {
+                baselines.push(baseline);
+            }
         }
+        if baselines.is_empty() || !early.is_empty() {
+            baselines.push(usual);
+        }
+        Ok(baselines)
     }
 
-    fn run_without_faults(&mut self) -> Result<Outcome, SimulationError> {
-        let task = self.task(FAULT_FREE_SEED, &Plan::default());
-        let outcome = self.pool.run(task).ok_or(SimulationError::Interrupted)?;
+    fn run_without_faults(
+        &mut self,
+        clock_start: Option<Timestamp>,
+    ) -> Result<Baseline, SimulationError> {
+        let task = Task {
+            seed: FAULT_FREE_SEED,
+            clock_start,
+            window: self.scenario.window(Duration::ZERO),
+            profile: Profile::default(),
+            plan: Some(Plan::default()),
+        };
+        let outcome = self.pool.run(task.clone());
+        let outcome = outcome.ok_or(SimulationError::Interrupted)?;
         match &outcome.verdict {
-            Verdict::Passed => Ok(outcome),
+            Verdict::Passed => {}
             Verdict::Failed(problem @ Problem::NotStarted { .. }) => {
                 let timeline = outcome.timeline.text(Detail::Excerpt);
-                Err(SimulationError::invalid(format!("{problem}\n{timeline}")))
+                return Err(SimulationError::invalid(format!("{problem}\n{timeline}")));
             }
-            _ => Err(self.explain(outcome)),
+            _ => return Err(self.explain(outcome, &task)),
         }
+        let mut topology = outcome.topology;
+        for start in &outcome.profile.later_starts {
+            topology.expect(&start.pod);
+        }
+        Ok(Baseline {
+            clock_start,
+            startup: outcome.timeline.origin,
+            window: self.scenario.window(outcome.checks_took),
+            profile: outcome.profile,
+            topology,
+            calendar: outcome.calendar,
+        })
     }
 
     /// Returns whether the user expects the planner's faults, as opposed to a given plan or none.
@@ -89,7 +160,7 @@ impl Search<'_> {
             && *options.seeds().end() != FAULT_FREE_SEED
     }
 
-    fn check_faults_can_happen(&self, fault_free: &Outcome) -> Result<(), SimulationError> {
+    fn check_faults_can_happen(&self, fault_free: &Baseline) -> Result<(), SimulationError> {
         if !self.draws_faults() {
             return Ok(());
         }
@@ -102,13 +173,13 @@ impl Search<'_> {
         let choices = Choices {
             options,
             topology,
-            profile: &self.profile,
-            window: self.window,
+            profile: &fault_free.profile,
+            window: fault_free.window,
         };
-        let reason = if self.window < WINDOW_MIN {
+        let reason = if fault_free.window < WINDOW_MIN {
             format!(
                 "the checks are over after {}, before any fault could happen",
-                exact_duration(self.window)
+                exact_duration(fault_free.window)
             )
         } else if planner::can_aim_at_startup(choices) {
             return Ok(());
@@ -126,29 +197,32 @@ impl Search<'_> {
         Err(SimulationError::tests_nothing(&reason))
     }
 
-    /// `spared` begins with all of the application's groups.
-    fn run_seeds(&mut self, mut spared: BTreeSet<FaultTarget>) -> Result<Summary, SimulationError> {
+    fn run_seeds(&mut self) -> Result<Summary, SimulationError> {
         let options = &self.scenario.options;
-        let window = self.window;
-        let profile = self.profile.clone();
-        let tasks = options.seeds().map(|seed| Task {
-            seed,
-            window,
-            profile: profile.clone(),
-            plan: match &options.plan {
+        let baselines = &self.baselines;
+        let tasks = options.seeds().map(|seed| {
+            let plan = match &options.plan {
                 None if seed == FAULT_FREE_SEED => Some(Plan::default()),
                 given => given.clone(),
-            },
+            };
+            task_of(baselines, seed, plan)
         });
         let mut tasks = within_budget(tasks, options.time_budget);
         let mut last: Option<Outcome> = None;
         let mut situations = Situations::default();
         let mut exercised =
             BTreeMap::from(Exercise::COMMON.map(|exercise| (exercise, Occurrences::default())));
-        if !profile.store_users.is_empty() {
+        let profiles = || baselines.iter().map(|baseline| &baseline.profile);
+        if profiles().any(|profile| !profile.store_users.is_empty()) {
             exercised
                 .extend(Exercise::OF_STORES.map(|exercise| (exercise, Occurrences::default())));
         }
+        let mut spared = BTreeSet::new();
+        for baseline in baselines {
+            spared.extend(baseline.topology.groups.iter().cloned());
+        }
+        let mut idle = spared.clone();
+        idle.retain(|group| !profiles().any(|profile| profile.has_run(group)));
         let mut has_faced_faults = false;
         let found = self.pool.find(&mut tasks, &mut |outcome, progress| {
             if !matches!(outcome.verdict, Verdict::Passed) {
@@ -164,6 +238,7 @@ impl Search<'_> {
                 occurrences.seeds += 1;
             }
             spared.retain(|group| !outcome.hit.contains(group));
+            idle.retain(|group| !outcome.profile.has_run(group));
             progress.passed_seeds += 1;
             progress.faults += outcome.timeline.injected_faults();
             has_faced_faults |= self
@@ -175,35 +250,17 @@ impl Search<'_> {
             false
         });
         if let Some(found) = found {
-            return Err(self.explain(found.outcome));
+            let task = task_of(&self.baselines, found.outcome.seed, None);
+            return Err(self.explain(found.outcome, &task));
         }
         let last = last.filter(|_| !self.pool.is_interrupted);
         let last = last.ok_or(SimulationError::Interrupted)?;
-        // A seed whose triggers have all missed must still replay.
-        let is_replay = options.seed_count == Some(1);
-        let expects_faults = if self.draws_faults() {
-            !is_replay
-        } else {
-            !last.plan.faults().is_empty()
-        };
-        if expects_faults && !has_faced_faults {
-            let is_conditional = |planned: &PlannedFault| {
-                planned.trigger.is_some()
-                    || planned.if_busiest.is_some()
-                    || planned.fault.names_workload()
-            };
-            let reason = if last.plan.faults().iter().any(is_conditional) {
-                "no fault was injected while the checks ran; a fault is skipped if its calls \
-                 don't happen in time, if its pod is not the busiest, or if its workload is idle"
-            } else {
-                "the checks are over before the first fault"
-            };
-            return Err(SimulationError::tests_nothing(reason));
+        if !has_faced_faults {
+            self.check_expects_no_faults(&last.plan)?;
         }
-        // One seed is a replay, which cannot be expected to reach every situation.
-        let has_missed_any = situations.has_missed_any() && !is_replay;
         let summary = Summary {
             progress: self.pool.progress.clone(),
+            untested: self.untested(&idle, &spared, &situations),
             situations: situations.0,
             exercised,
             spared,
@@ -212,14 +269,83 @@ impl Search<'_> {
             plan: last.plan,
             timeline: last.timeline,
         };
-        if has_missed_any {
-            return Err(SimulationError::NeverOccurred(Box::new(summary)));
+        if summary.untested.unaccepted().is_empty() {
+            Ok(summary)
+        } else {
+            Err(SimulationError::Untested(Box::new(summary)))
         }
-        Ok(summary)
     }
 
-    /// Turns a run that has not passed into an error. A failure is first shrunk and replayed.
-    fn explain(&mut self, outcome: Outcome) -> SimulationError {
+    /// Returns whether there is only one seed, which cannot be expected to reach everything.
+    fn is_replay(&self) -> bool {
+        self.scenario.options.seed_count == Some(1)
+    }
+
+    /// Checks a simulation whose checks have met no fault. `plan` is that of its last seed.
+    fn check_expects_no_faults(&self, plan: &Plan) -> Result<(), SimulationError> {
+        let expects_faults = if self.draws_faults() {
+            // A seed whose triggers have all missed must still replay.
+            !self.is_replay()
+        } else {
+            !plan.faults().is_empty()
+        };
+        if !expects_faults {
+            return Ok(());
+        }
+        let is_conditional = |planned: &PlannedFault| {
+            planned.trigger.is_some()
+                || planned.if_busiest.is_some()
+                || planned.fault.names_workload()
+        };
+        let reason = if plan.faults().iter().any(is_conditional) {
+            "no fault was injected while the checks ran; a fault is skipped if its calls \
+             don't happen in time, if its pod is not the busiest, or if its workload is idle"
+        } else {
+            "the checks are over before the first fault"
+        };
+        Err(SimulationError::tests_nothing(reason))
+    }
+
+    /// Lists what the seeds have not tested. The groups in `idle` never ran, and no fault hit those
+    /// in `spared`.
+    fn untested(
+        &self,
+        idle: &BTreeSet<FaultTarget>,
+        spared: &BTreeSet<FaultTarget>,
+        situations: &Situations,
+    ) -> Untested {
+        let options = &self.scenario.options;
+        let mut untested = options.untested.clone();
+        for group in idle {
+            untested.add(group.to_string(), "it never ran");
+        }
+        if self.is_replay() {
+            return untested;
+        }
+        if self.draws_faults() {
+            for group in spared {
+                let reason = "no fault hit it; try more seeds, or other faults";
+                untested.add(group.to_string(), reason);
+            }
+        }
+        for name in situations.missed() {
+            let reason = "it never occurred; try more seeds, or other faults";
+            untested.add(format!("situation/{name}"), reason);
+        }
+        let passed = self.pool.progress.passed_seeds;
+        if let Some(count) = options.seed_count
+            && options.time_budget.is_some()
+            && passed < count
+        {
+            let reason = format!("the time budget was used up after {passed} of {count} seeds");
+            untested.add(Untested::SKIPPED_RUNS, reason);
+        }
+        untested
+    }
+
+    /// Turns a run of `task` that has not passed into an error. A failure is first shrunk and
+    /// replayed.
+    fn explain(&mut self, outcome: Outcome, task: &Task) -> SimulationError {
         let used_plan = outcome.used_plan();
         let problem = match outcome.verdict {
             Verdict::Failed(problem) => problem,
@@ -238,20 +364,19 @@ impl Search<'_> {
         // Each further run that stalls would take a minute, and might leave a busy thread behind.
         if finding.problem != Problem::Stalled {
             if self.scenario.options.plan.is_none() {
-                self.shrink(&mut finding, used_plan);
+                self.shrink(&mut finding, task, used_plan);
             }
-            self.replay(&mut finding);
+            self.replay(&mut finding, task);
         }
         SimulationError::Bug(Box::new(finding))
     }
 
     /// `used_plan` has the faults that were injected before the failure.
-    fn shrink(&mut self, finding: &mut Finding, used_plan: Plan) {
-        let seed = finding.seed;
+    fn shrink(&mut self, finding: &mut Finding, task: &Task, used_plan: Plan) {
         let original = finding.problem.clone();
         let whole_plan = finding.plan.clone();
         let mut first_failing = |plans: &[Plan]| {
-            let tasks: Vec<Task> = plans.iter().map(|plan| self.task(seed, plan)).collect();
+            let tasks: Vec<Task> = plans.iter().map(|plan| task.with_plan(plan)).collect();
             let found = self.pool.find(&mut tasks.into_iter(), &mut |outcome, _| {
                 matches!(&outcome.verdict, Verdict::Failed(problem) if problem.is_like(&original))
             })?;
@@ -269,9 +394,8 @@ impl Search<'_> {
     }
 
     /// Confirms that the plan gives the same problem and the same timeline again.
-    fn replay(&mut self, finding: &mut Finding) {
-        let task = self.task(finding.seed, &finding.plan);
-        if let Some(again) = self.pool.run(task) {
+    fn replay(&mut self, finding: &mut Finding, task: &Task) {
+        if let Some(again) = self.pool.run(task.with_plan(&finding.plan)) {
             let is_same_problem =
                 matches!(&again.verdict, Verdict::Failed(problem) if *problem == finding.problem);
             finding.is_unstable = !is_same_problem || again.timeline != finding.timeline;

@@ -78,8 +78,10 @@ impl Situations {
         Ok(())
     }
 
-    pub(crate) fn has_missed_any(&self) -> bool {
-        self.0.values().any(|occurrences| occurrences.times == 0)
+    /// Returns the names of those that have never occurred.
+    pub(crate) fn missed(&self) -> Vec<&str> {
+        let missed = self.0.iter().filter(|(_, seen)| seen.times == 0);
+        missed.map(|(name, _)| name.as_str()).collect()
     }
 }
 
@@ -153,11 +155,11 @@ mod tests {
             situations.0["log: torn"].to_string(),
             "3 times under 2 seeds"
         );
-        assert!(!situations.has_missed_any());
+        assert!(situations.missed().is_empty());
 
         let missed = trace(&["coracle-sometimes: two leaders: 0"]);
         situations.add_run(&missed).unwrap();
-        assert!(situations.has_missed_any());
+        assert_eq!(situations.missed(), ["two leaders"]);
     }
 
     #[test]

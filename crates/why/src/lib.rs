@@ -5,6 +5,8 @@
 //! time and the caller's permissions. The crate reads objects only through it, and never reads logs
 //! itself. Instead, an [`Explanation`] lists the logs that it needs, and the driver calls again
 //! with their contents.
+//!
+//! The test tools share one verdict, [`Untested`], which needs no view.
 
 mod claim;
 mod container;
@@ -24,6 +26,7 @@ mod pod;
 mod ports;
 mod service;
 mod survival;
+mod untested;
 mod value;
 mod verdicts;
 mod view;
@@ -50,6 +53,7 @@ pub use ports::{Ports, ports_of};
 pub use survival::WorkloadRisk;
 #[doc(hidden)]
 pub use survival::risks_of_stop;
+pub use untested::Untested;
 pub use value::relative;
 #[doc(hidden)]
 pub use value::{line, pluralize};

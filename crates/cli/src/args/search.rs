@@ -44,6 +44,8 @@ pub(crate) struct Search {
     /// Print the program's output as it comes
     #[arg(long)]
     pub(crate) logs: bool,
+    #[command(flatten)]
+    pub(crate) accepted: Accepted,
     /// Try only this plan, given as the JSON from a report
     #[arg(long, value_name = "PLAN", help_heading = "Runs")]
     pub(crate) replay: Option<String>,
@@ -76,6 +78,15 @@ pub(crate) struct Search {
     /// kubeconfig, and each `{port}` for a free port
     #[arg(last = true, required = true, value_name = "PROGRAM")]
     pub(crate) command: Vec<String>,
+}
+
+// `coracle simulate` has this option too.
+#[derive(Debug, Args)]
+pub(crate) struct Accepted {
+    /// Exit with 0 although this entry is listed under "Not tested", or any entry with `all`. Can
+    /// be repeated
+    #[arg(long = "accept-untested", value_name = "NAME")]
+    pub(crate) names: Vec<String>,
 }
 
 /// Parses an effect by its name in a plan.

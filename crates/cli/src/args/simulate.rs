@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use coracle::simulation::{FaultKind, ParseFaultKindError, Plan};
 
+use super::search::Accepted;
 use super::{ParseError, seconds};
 
 #[derive(Debug, Args)]
@@ -25,6 +26,8 @@ pub(crate) struct Simulate {
     /// Let a seed pass although a container fails by itself, or a pod does not become ready again
     #[arg(long)]
     pub(crate) allow_crashes: bool,
+    #[command(flatten)]
+    pub(crate) accepted: Accepted,
     /// Run N seeds. Defaults to 100, or to as many as fit into --time-budget
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seeds: Option<u64>,

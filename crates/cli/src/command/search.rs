@@ -36,6 +36,10 @@ pub(crate) async fn run(options: Options) -> Result<()> {
         }
         Err(failure) => failure,
     };
+    if let Some(summary) = failure.summary() {
+        print_line(&summary.to_string());
+        return Err(super::untested::failure(&summary.untested));
+    }
     if let Some(reason) = failure.reason() {
         return Err(anyhow::anyhow!("{reason}").context(cannot_run()));
     }
@@ -72,6 +76,9 @@ fn prepare(options: Options) -> Result<Search> {
     search.threads = options.jobs;
     search.replay = options.replay;
     search.progress = note;
+    for name in options.accepted.names {
+        search.untested.accept(name);
+    }
     let only = options.only;
     search.filter = Box::new(move |fault| only.is_empty() || only.contains(&fault.effect()));
     Ok(search)

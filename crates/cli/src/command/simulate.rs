@@ -51,13 +51,16 @@ pub(crate) async fn run(args: Simulate) -> Result<()> {
     } else {
         Detail::Excerpt
     };
+    let print_summary = |summary: &Summary| {
+        print_line(&summary.to_string());
+        if args.logs {
+            print_line(&summary.last_run(detail));
+        }
+        note(&speed(&progress));
+    };
     match result {
         Ok(summary) => {
-            print_line(&summary.to_string());
-            if args.logs {
-                print_line(&summary.last_run(detail));
-            }
-            note(&speed(&progress));
+            print_summary(&summary);
             Ok(())
         }
         Err(SimulationError::Bug(finding)) => {
@@ -70,10 +73,9 @@ pub(crate) async fn run(args: Simulate) -> Result<()> {
             // A long timeline pushes the report's first line off the screen.
             bail!("seed {} fails: {}", finding.seed(), finding.problem())
         }
-        Err(SimulationError::NeverOccurred(summary)) => {
-            print_line(&summary.to_string());
-            note(&speed(&progress));
-            bail!("a marked situation never occurred; try more seeds, or other faults")
+        Err(SimulationError::Untested(summary)) => {
+            print_summary(&summary);
+            Err(super::untested::failure(summary.untested()))
         }
         Err(SimulationError::Interrupted) => {
             let passed = anyhow!("{} had passed", passed_seeds(&progress));
@@ -122,6 +124,9 @@ fn prepare(args: &Simulate) -> Result<Simulation> {
     }
     if args.allow_crashes {
         simulation = simulation.allow_crashes();
+    }
+    for name in &args.accepted.names {
+        simulation = simulation.accept_untested(name);
     }
     if let Some(seed) = args.seed {
         simulation = simulation.seed(seed);
@@ -248,7 +253,7 @@ impl Meter {
         self.latest.clone_from(progress);
         let message = match progress.failing_seed {
             Some(seed) => format!("Shrinking the plan of seed {seed} (run {}).", progress.runs),
-            None if progress.runs == 0 => "Running once without faults.".to_owned(),
+            None if progress.runs == 0 => "Running without faults.".to_owned(),
             None => format!("{} passed.", passed_seeds(progress)),
         };
         if let Some(bar) = &self.bar {
@@ -334,6 +339,9 @@ fn replay_command(args: &Simulate, seed: u64) -> String {
     if let Some(timeout) = args.timeout {
         add("--timeout", &format!("{}s", timeout.as_secs()));
     }
+    for name in &args.accepted.names {
+        add("--accept-untested", name);
+    }
     if args.allow_crashes {
         words.push("--allow-crashes".to_owned());
     }
@@ -365,6 +373,7 @@ mod tests {
         for (options, expected) in [
             ("--faults none --nodes 5", "--faults none --nodes 5"),
             ("--allow-crashes", "--allow-crashes"),
+            ("--accept-untested job/a", "--accept-untested job/a"),
             ("--update a=b --cpu-speed 9", "--update 'a=b' --cpu-speed 9"),
             ("--faults crash,pause", "--faults 'crash,pause'"),
             ("--duration 2m --timeout 9s", "--duration 120s --timeout 9s"),

@@ -202,6 +202,13 @@ impl Simulation {
         self
     }
 
+    /// Lets the simulation pass although it has not tested the entry of [`Summary::untested`] with
+    /// this name, such as `cronjob/report`. The name `all` accepts every entry.
+    pub fn accept_untested(mut self, name: impl Into<String>) -> Self {
+        self.options.untested.accept(name);
+        self
+    }
+
     /// Runs the seeds until one fails. This blocks, and gives each run its own thread and runtime.
     ///
     /// A run also fails if its clock stands still for a minute of real time, or for the builder's
@@ -210,7 +217,7 @@ impl Simulation {
     /// # Errors
     ///
     /// Returns [`SimulationError::Bug`] for the lowest seed that fails, and
-    /// [`SimulationError::NeverOccurred`] if none reaches a marked situation. The other errors mean
+    /// [`SimulationError::Untested`] if none does, but something was left out. The other errors mean
     /// that there is no result: an option or the manifest is invalid, an image is missing, the pods
     /// do not start even without faults, or no fault could happen.
     pub fn run(self) -> Result<Summary, SimulationError> {
@@ -268,8 +275,9 @@ fn driver(mut cluster: ClusterBuilder) -> Result<Driver, Error> {
         .record_trace()
         .shuffle_guests();
     Ok(Driver {
-        start: Box::new(move |seed| {
-            let cluster = cluster.clone().seed(seed);
+        start: Box::new(move |seed, clock_start| {
+            let mut cluster = cluster.clone().seed(seed);
+            cluster.config.clock_start = clock_start;
             async move { Ok(cluster.start().await?.members) }.boxed_local()
         }),
         apply: |members, manifest| {

@@ -246,7 +246,8 @@ impl Search {
     }
 
     /// Limits all runs with faults. The default is 2,000. [`SearchSummary::skipped`] counts those
-    /// that were left out.
+    /// that were left out, and the search fails unless it [accepts](Self::accept_untested) that. If
+    /// the limit leaves out single faults, the steps take turns.
     pub fn max_runs(mut self, count: usize) -> Self {
         self.inner.runs_max = count;
         self
@@ -282,15 +283,24 @@ impl Search {
         self
     }
 
+    /// Lets the search pass although it has not tested the entry of [`SearchSummary::untested`] with
+    /// this name, such as `skipped-runs`. The name `all` accepts every entry.
+    pub fn accept_untested(mut self, name: impl Into<String>) -> Self {
+        self.inner.untested.accept(name);
+        self
+    }
+
     /// Runs the search until the first failure. Call this from a plain `#[test]`, because each run
     /// creates its own tokio runtime.
     ///
     /// # Errors
     ///
-    /// Returns a report if a bug is found. Also fails if the cluster or a manifest is invalid, or
-    /// if the search would test nothing: the server refuses all of the controller's watches or
-    /// writes, the controller changes no object besides Events and Leases, every run is
-    /// inconclusive, the limits allow no run, or a replayed fault never happens.
+    /// Returns a report if a bug is found, or if something was [not tested](SearchFailure::summary).
+    ///
+    /// Also fails if the cluster or a manifest is invalid, or if the search would test nothing: the
+    /// server refuses all of the controller's watches or writes, the controller changes no object
+    /// besides Events and Leases, every run is inconclusive, the limits allow no run, or a replayed
+    /// fault never happens.
     pub fn run(mut self) -> Result<SearchSummary, SearchFailure> {
         if let Some(error) = self.invalid.take() {
             return Err(SearchFailure::invalid(error));
