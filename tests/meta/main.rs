@@ -1,6 +1,8 @@
 //! Tests of the repository itself: allowed dependencies, documents, file conventions, and which
 //! programs have tests.
 
+mod advice;
+mod cli;
 mod cycles;
 mod documents;
 mod layers;
