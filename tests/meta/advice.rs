@@ -39,7 +39,11 @@ impl Site {
     }
 
     fn row(&self) -> String {
-        format!("{}: {}", self.file.trim_start_matches("crates/"), self.name())
+        format!(
+            "{}: {}",
+            self.file.trim_start_matches("crates/"),
+            self.name()
+        )
     }
 }
 
@@ -77,8 +81,15 @@ fn followed_words(code: TokenStream) -> Vec<String> {
             path += &token.to_string();
             continue;
         };
-        if ["Advice::at", "Advice::of"].iter().any(|it| path.ends_with(it)) {
-            let last = group.stream().into_iter().filter(|it| it.to_string() != ",").last();
+        if ["Advice::at", "Advice::of"]
+            .iter()
+            .any(|it| path.ends_with(it))
+        {
+            let last = group
+                .stream()
+                .into_iter()
+                .filter(|it| it.to_string() != ",")
+                .last();
             found.extend(literals(last.into_iter().collect()));
         }
         found.extend(followed_words(group.stream()));
@@ -88,8 +99,12 @@ fn followed_words(code: TokenStream) -> Vec<String> {
 }
 
 fn sites() -> Vec<Site> {
-    let tests = files("rs").into_iter().filter(|path| path.starts_with("tests/e2e/"));
-    let followed: Vec<String> = tests.flat_map(|path| followed_words(tokens(&read(&path)))).collect();
+    let tests = files("rs")
+        .into_iter()
+        .filter(|path| path.starts_with("tests/e2e/"));
+    let followed: Vec<String> = tests
+        .flat_map(|path| followed_words(tokens(&read(&path))))
+        .collect();
     let mut sites = Vec::new();
     let mut matches = vec![Vec::new(); followed.len()];
     for (file, code) in production_code() {
@@ -124,8 +139,13 @@ fn sites() -> Vec<Site> {
 #[test]
 fn a_test_follows_each_advised_command_or_the_list_says_why_not() {
     let sites = sites();
-    assert!(sites.len() > 100, "only {} commands were found", sites.len());
-    let (followed, mut others): (Vec<Site>, Vec<Site>) = sites.into_iter().partition(|site| site.is_followed);
+    assert!(
+        sites.len() > 100,
+        "only {} commands were found",
+        sites.len()
+    );
+    let (followed, mut others): (Vec<Site>, Vec<Site>) =
+        sites.into_iter().partition(|site| site.is_followed);
     let names: BTreeSet<String> = followed.iter().map(Site::name).collect();
     let list = read(LIST);
     let mut heading = "";
@@ -143,7 +163,11 @@ fn a_test_follows_each_advised_command_or_the_list_says_why_not() {
         }
     }
     for site in others {
-        wrong.push(format!("follow with `Advice::at`: {}    ({})", site.row(), site.command));
+        wrong.push(format!(
+            "follow with `Advice::at`: {}    ({})",
+            site.row(),
+            site.command
+        ));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

@@ -16,16 +16,37 @@ const UNTYPED: &[&str] = &[
 
 /// The functions of `coracle_api::json` that read a field by its name.
 const READERS: &[&str] = &[
-    "at", "condition", "entries", "items", "member", "number", "strings", "text", "texts",
+    "at",
+    "condition",
+    "entries",
+    "items",
+    "member",
+    "number",
+    "strings",
+    "text",
+    "texts",
 ];
 
 /// The methods that look for a part of a text.
 const SEARCHES: &[&str] = &[
-    "contains", "ends_with", "find", "split_once", "starts_with", "strip_prefix", "strip_suffix",
+    "contains",
+    "ends_with",
+    "find",
+    "split_once",
+    "starts_with",
+    "strip_prefix",
+    "strip_suffix",
 ];
 
 /// The names under which code has the text of a message.
-const MESSAGES: &[&str] = &["cause", "error", "message", "stderr", "summary", "to_string"];
+const MESSAGES: &[&str] = &[
+    "cause",
+    "error",
+    "message",
+    "stderr",
+    "summary",
+    "to_string",
+];
 
 const READERS_OF_TEXT: &[&str] = &[
     // It shortens the backtraces in a guest's log, and so decides only what is shown.
@@ -132,7 +153,9 @@ fn searches_of_messages(code: &str) -> Vec<String> {
                 let mut before = tokens[..at].iter().rev();
                 let receiver = before.find(|it| matches!(it, TokenTree::Ident(_)));
                 let is_closure = argument.starts_with('|');
-                if receiver.is_some_and(|it| is_word(it, MESSAGES)) || !is_closure && is_phrase(&argument) {
+                if receiver.is_some_and(|it| is_word(it, MESSAGES))
+                    || !is_closure && is_phrase(&argument)
+                {
                     found.push(format!("{}({argument})", call[1]));
                 }
             }
@@ -149,7 +172,11 @@ fn the_cli_reads_known_types_through_their_accessors() {
         for imported in code.split("coracle_api::json::").skip(1) {
             let names = imported.split([';', '(']).next().unwrap_or_default();
             let names = names.split(['{', '}', ',']).map(str::trim);
-            reads.extend(names.filter(|name| READERS.contains(name)).map(str::to_owned));
+            reads.extend(
+                names
+                    .filter(|name| READERS.contains(name))
+                    .map(str::to_owned),
+            );
         }
         reads.extend(code.matches(".pointer(").map(str::to_owned));
         found.extend(reads.iter().map(|read| format!("{path}: {read}")));
@@ -182,7 +209,10 @@ fn the_checks_of_the_cli_tell_reads_from_writes_and_messages_from_names() {
         (r#"if pod["spec"] == other {}"#, 1),
         (r#"format!("{}", find(name)?["kind"])"#, 1),
         (r#"pod["spec"]["os"] = other["os"].clone();"#, 1),
-        (r#"set(&mut draft.pod["spec"], key, ["a"]); for word in ["a"] {}"#, 0),
+        (
+            r#"set(&mut draft.pod["spec"], key, ["a"]); for word in ["a"] {}"#,
+            0,
+        ),
     ] {
         assert_eq!(reads_by_string(code).len(), reads, "{code}");
     }
@@ -207,7 +237,9 @@ fn one_function_says_what_a_majority_is() {
         let lines = code.lines().map(str::trim);
         for line in lines.filter(|line| !line.starts_with("//")) {
             let halves = ["/ 2", "* 2", "2 * "].iter().any(|it| line.contains(it));
-            let counts_votes = ["voters", "votes", "copies.len()"].iter().any(|it| line.contains(it));
+            let counts_votes = ["voters", "votes", "copies.len()"]
+                .iter()
+                .any(|it| line.contains(it));
             let is_cli_rule = path.starts_with("crates/cli/") && line.contains(" majority(");
             if halves && counts_votes || is_cli_rule {
                 found.push(format!("{path}: {line}"));

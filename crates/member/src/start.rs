@@ -145,7 +145,9 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
         options.follow_pod_range(identity.pod_range)?;
         let clock = match options.clock {
             ClusterClock::System => Clock::system(),
-            ClusterClock::Virtual => Clock::virtual_from(options.clock_start.unwrap_or(PREBUILT_AT)),
+            ClusterClock::Virtual => {
+                Clock::virtual_from(options.clock_start.unwrap_or(PREBUILT_AT))
+            }
         };
         let rng = Rng::seeded(seed);
         let addresses = listeners

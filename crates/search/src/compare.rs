@@ -327,7 +327,9 @@ impl Comparison {
     /// Groups the states of two runs, step by step.
     fn pairs(&self, one: &[State], other: &[State]) -> Vec<[Groups; 2]> {
         let steps = one.iter().zip(other);
-        steps.map(|(one, other)| self.groups([one, other])).collect()
+        steps
+            .map(|(one, other)| self.groups([one, other]))
+            .collect()
     }
 
     /// Describes the objects and fields that exist in only one of two fault-free runs, apart from

@@ -365,7 +365,9 @@ impl Search {
     /// Performs one run, and compares it with the baseline.
     fn attempt(&self, plan: &[Fault], baseline: Baseline<'_>) -> Result<Run, SearchFailure> {
         let expected = &baseline.expected.states[..];
-        let run = self.scenario.run(self.seed, plan, Purpose::Compare { expected });
+        let run = self
+            .scenario
+            .run(self.seed, plan, Purpose::Compare { expected });
         let run = run.map_err(SearchFailure::invalid)?;
         let Verdict::Failed(problems) = &run.verdict else {
             return Ok(run);

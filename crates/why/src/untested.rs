@@ -67,7 +67,11 @@ impl fmt::Display for Untested {
             f.write_str("\nNot tested:")?;
         }
         for (name, reason) in &self.reasons {
-            let note = if self.accepts(name) { " (accepted)" } else { "" };
+            let note = if self.accepts(name) {
+                " (accepted)"
+            } else {
+                ""
+            };
             write!(f, "\n  {name}{note}: {reason}")?;
         }
         Ok(())

@@ -4,7 +4,16 @@ use std::ops::Range;
 
 /// The programs that messages tell the user to run.
 const PROGRAMS: &[&str] = &[
-    "cargo", "coracle", "docker", "echo", "ip", "journalctl", "kubectl", "rustup", "spin", "sudo",
+    "cargo",
+    "coracle",
+    "docker",
+    "echo",
+    "ip",
+    "journalctl",
+    "kubectl",
+    "rustup",
+    "spin",
+    "sudo",
     "systemctl",
 ];
 

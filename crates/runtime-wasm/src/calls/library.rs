@@ -355,7 +355,9 @@ async fn first_instance(
     let permit = permit.map_err(|_| instances.shortage())?;
     let permit = permit.ok_or(Killed)?;
     let code = shared.compiler.load(container.program()).await?;
-    let new = library.admission.new_instance(shared, container, code, permit);
+    let new = library
+        .admission
+        .new_instance(shared, container, code, permit);
     let meter = Arc::<Meter>::default();
     let work = Work {
         job: None,

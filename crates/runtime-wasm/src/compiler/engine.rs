@@ -669,7 +669,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_private_pool_keeps_scattered_pages_resident_and_resets_them() {
-        const SCATTERS: &str = r#"(module (memory (export "memory") 64) (data (i32.const 0) "old"))"#;
+        const SCATTERS: &str =
+            r#"(module (memory (export "memory") 64) (data (i32.const 0) "old"))"#;
         const STRIDE: usize = 16 << 10;
         let engines = engines(1, Slicing::Fuel);
         let shared = engines.flavor(Metering::Off, Calls::Single).unwrap();

@@ -294,7 +294,9 @@ impl Service {
             let container = &service.container;
             let manage = async {
                 if is_fresh {
-                    admission.keep_private_pool(&service.shared, container).await
+                    admission
+                        .keep_private_pool(&service.shared, container)
+                        .await
                 } else {
                     admission.drop_idle_instances(container).await
                 }
