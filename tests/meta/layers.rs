@@ -314,6 +314,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "sqlite",
             "store",
             "telemetry",
+            "volume",
             "volume-driver",
             "why",
         ],

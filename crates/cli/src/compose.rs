@@ -26,7 +26,9 @@ pub(crate) mod project;
 mod tests;
 mod workload;
 
-pub(crate) use coracle_api::annotations::compose::{PROJECT_LABEL, SERVICE_LABEL};
+pub(crate) use coracle_api::annotations::compose::{
+    IMPORTED_FROM, PROJECT_LABEL, SERVICE_LABEL, VOLUME_NAME,
+};
 use coracle_api::json::push;
 use coracle_api::typed::{
     AnyObject, Container, EnvVar, HostPathVolumeSource, PodSpec, VolumeMount, Workload,
@@ -46,16 +48,12 @@ pub(crate) const NODE_LABEL: &str = "kubernetes.io/hostname";
 pub(crate) const WORKLOADS: [&str; 3] = ["Deployment", "DaemonSet", "Job"];
 /// How the names of the init containers for `pre_start` begin.
 pub(crate) const PRE_START_PREFIX: &str = "pre-start-";
-/// The annotation of a claim with the name that its volume has under Docker.
-pub(crate) const VOLUME_NAME: &str = "coracle.dev/volume-name";
 /// The top-level key that lists the bind mounts to which others may write too.
 pub(crate) const SHARED_PATHS: &str = "x-shared-paths";
 /// The top-level key that lists the paths that have the same files on all machines.
 const COMMON_PATHS: &str = "x-paths-on-every-node";
 /// Docker's volumes have no size, and a claim's is not reserved, so this one is generous.
 pub(crate) const CLAIM_GIBIBYTES: u64 = 100;
-/// The annotation of an imported directory's claim that names the original, as `HOST:PATH`.
-pub(crate) const IMPORTED_FROM: &str = "coracle.dev/imported-from";
 const ONE_OFF_SUFFIX: &str = ".run";
 
 /// Turns a name such as `My_App` into one that an object may have.

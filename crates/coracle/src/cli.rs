@@ -38,6 +38,7 @@ pub use coracle_runtime::{PORTS_UNREACHABLE, canonical_image_name, repository_of
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::compile_if_child;
 pub use coracle_server::backup_schedule::check_directory as check_backup_directory;
+pub use coracle_server::restore;
 
 /// Returns whether other machines can join. That requires a data directory, a listener, and a
 /// single member in this process.

@@ -1,6 +1,6 @@
 //! The embedding program's handle to a running cluster.
 
-mod backup_schedule;
+mod backups;
 #[cfg(feature = "client")]
 mod client;
 mod diagnosis;

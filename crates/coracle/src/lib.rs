@@ -182,6 +182,7 @@ pub use cluster::{
     Cluster, ClusterMember, ContainerMetrics, ImageSummary, LogLine, LogLines, Logs, MemberStatus,
 };
 pub use coracle_api::{Reason, Status};
+pub use coracle_engine::recovery::namespace::Existing;
 pub use coracle_manifest::condition::Condition;
 pub use coracle_manifest::options::ApplyOptions;
 pub use coracle_manifest::report::{Applied, ApplyOutcome};
@@ -193,6 +194,7 @@ pub use coracle_node_driver::backup::{BackupSummary, inspect_backup, restore_bac
 #[cfg(feature = "wasm")]
 pub use coracle_node_driver::registries::Registries;
 pub use coracle_os::task::block_on;
+pub use coracle_routes::types::{NewerFiles, RestoredNamespace};
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::ChildCompiler;
 pub use coracle_server::audit::AuditOptions;

@@ -3,6 +3,8 @@
 //!
 //! Both compute the new state in memory. The driver writes it while no process uses the data.
 
+pub mod namespace;
+
 use coracle_api::Object;
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
 use coracle_api::well_known::CONTROL_PLANE_ROLE;

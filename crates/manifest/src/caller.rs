@@ -77,7 +77,7 @@ impl Caller {
         query: &str,
         body: Bytes,
     ) -> Result<CallResponse, Status> {
-        let mut headers = self.headers.clone();
+        let mut headers = http::HeaderMap::new();
         if !body.is_empty() {
             let media = if method == http::Method::PATCH {
                 "application/apply-patch+yaml"
@@ -102,28 +102,10 @@ impl Caller {
     ) -> Result<CallResponse, Status> {
         let separator = if query.is_empty() { "" } else { "?" };
         let uri = format!("{}{separator}{query}", percent::encode(path, "-._~/:"));
-        let mut tries = 1;
-        let (head, body) = loop {
-            let request = http::Request::builder()
-                .method(&method)
-                .uri(&uri)
-                .body(Body::from(body.clone()));
-            let mut request = request.map_err(|error| Status::bad_request(error.to_string()))?;
-            request.extensions_mut().clone_from(&self.extensions);
-            request.headers_mut().clone_from(&headers);
-            let Ok(response) = self.router.clone().oneshot(request).await;
-            if response.status() != 429
-                || !response.headers().contains_key("retry-after")
-                || tries == TRIES_MAX
-            {
-                break response.into_parts();
-            }
-            tries += 1;
-            tokio::time::sleep(RETRY_PAUSE).await;
-        };
-        let bytes = axum::body::to_bytes(body, RESPONSE_BYTES_MAX)
-            .await
-            .map_err(Status::internal)?;
+        let request = http::Request::builder().method(method).uri(uri).body(body);
+        let mut request = request.map_err(|error| Status::bad_request(error.to_string()))?;
+        *request.headers_mut() = headers;
+        let (head, bytes) = self.forward(request).await?.into_parts();
         let response = Response::json(head.status.as_u16(), bytes);
         if let Some(status) = response.failure() {
             return Err(Status {
@@ -149,6 +131,40 @@ impl Caller {
         })
     }
 
+    /// Sends any request as the user, and repeats it while the server is too busy.
+    pub async fn forward(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> Result<http::Response<Bytes>, Status> {
+        let mut tries = 1;
+        loop {
+            let response = self.forward_once(request.clone().map(Body::from)).await?;
+            let is_busy =
+                response.status() == 429 && response.headers().contains_key("retry-after");
+            if !is_busy || tries == TRIES_MAX {
+                return Ok(response);
+            }
+            tries += 1;
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Like [`Self::forward`], for a body that cannot be repeated.
+    pub async fn forward_once(
+        &self,
+        mut request: http::Request<Body>,
+    ) -> Result<http::Response<Bytes>, Status> {
+        request.extensions_mut().clone_from(&self.extensions);
+        request.headers_mut().extend(self.headers.clone());
+        let Ok(response) = self.router.clone().oneshot(request).await;
+        let (head, body) = response.into_parts();
+        let bytes = axum::body::to_bytes(body, RESPONSE_BYTES_MAX).await;
+        Ok(http::Response::from_parts(
+            head,
+            bytes.map_err(Status::internal)?,
+        ))
+    }
+
     pub(crate) async fn get(&self, path: &str, query: &str) -> Result<Value, Status> {
         self.send(http::Method::GET, path, query, Bytes::new())
             .await
@@ -165,7 +181,7 @@ impl Caller {
 
     /// Fetches a list whose items may contain only their metadata.
     pub(crate) async fn list_metadata(&self, path: &str, query: &str) -> Result<Value, Status> {
-        let mut headers = self.headers.clone();
+        let mut headers = http::HeaderMap::new();
         headers.insert(
             http::header::ACCEPT,
             http::HeaderValue::from_static(METADATA_LIST),

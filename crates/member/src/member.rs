@@ -421,6 +421,7 @@ impl Process {
                 requests: PriorityLevels::new(&self.settings.limits),
                 watches: http::WatchPacer::default(),
                 image_uploads: http::upload_slots(&self.nodes.budgets),
+                backup_upload: tokio::sync::Mutex::default(),
                 audit: self.audit.clone(),
                 gate: self.gate(),
             },

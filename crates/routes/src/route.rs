@@ -272,7 +272,11 @@ mod tests {
 
     #[test]
     fn only_streamed_uploads_take_a_body_without_a_limit_in_the_table() {
-        let streamed = [RouteId::ImportImage, RouteId::ImportDatabase];
+        let streamed = [
+            RouteId::ImportImage,
+            RouteId::ImportDatabase,
+            RouteId::RestoreNamespace,
+        ];
         for route in ROUTES.iter().filter(|it| !streamed.contains(&it.id)) {
             assert_eq!(
                 (route.request)().is_some(),

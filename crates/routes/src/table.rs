@@ -448,6 +448,18 @@ routes! {
         permission: Permission::Masters { because: "a backup has the keys of the cluster" },
         body_bytes_max: Some(JSON_BYTES_MAX),
     }
+    /// Restores one namespace from the backup in the body, with its claims, keys and images.
+    ///
+    /// The request must have a `Content-Length`. The cluster's own key opens the backup, unless the
+    /// header `Coracle-Backup-Passphrase` has a passphrase, or `Coracle-Backup-Key` the contents of
+    /// a key file, in Base64. If something exists and may differ, the status code is 409 unless
+    /// `existing` says what to do. A restore that succeeds only in part responds with its report,
+    /// under the status code 422.
+    RestoreNamespace: POST "/namespaces/{namespace}/restore"
+        (RestoreParameters, Binary) -> Json<RestoredNamespace> {
+        permission: Permission::Masters { because: "the cluster's key opens every namespace of a backup" },
+        slot: Slot::Stream,
+    }
     /// Returns the key that opens the cluster's backups.
     GetBackupKey: GET "/snapshot/key" ((), NoBody) -> Json<BackupKeyFile> {
         permission: Permission::Masters { because: "a backup has the keys of the cluster" },

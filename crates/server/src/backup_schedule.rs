@@ -21,6 +21,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream;
 
 use crate::http::HttpServer;
+use crate::restore::with_causes;
 
 /// Why a member cannot keep backups in a directory.
 #[derive(Debug, thiserror::Error)]
@@ -185,12 +186,8 @@ async fn save(server: &HttpServer, file: PathBuf) -> Result<SavedBackup, DriverE
     with_path(file.clone(), remove_durably).await?;
     let stream = server.save(None, true).await;
     let stream = stream.map_err(|status| DriverError::new(status.message))?;
-    let report = stream.write_to(&file).await.map_err(|error| {
-        let first: &dyn std::error::Error = &error;
-        let causes = std::iter::successors(Some(first), |error| error.source());
-        let causes: Vec<String> = causes.map(ToString::to_string).collect();
-        DriverError::new(causes.join(": "))
-    })?;
+    let report = stream.write_to(&file).await;
+    let report = report.map_err(|error| DriverError::new(with_causes(&error)))?;
     Ok(SavedBackup {
         key_file: report.key_file.map(|path| path.display().to_string()),
         missing: report.missing,

@@ -50,6 +50,7 @@ pub mod listen;
 mod repoll;
 pub mod request_body;
 pub(crate) mod requests;
+mod restore;
 mod routes;
 mod server;
 mod stall;

@@ -13,6 +13,7 @@
 //! | `databases` | the SQLite databases of pods, and the routes of `coracle sql` |
 //! | `member_health`, `lan` | the facts behind `coracle status`, and the routes about the local network |
 //! | `backup_schedule` | the files of scheduled backups, and the requests that change the schedule |
+//! | `restore` | filling a claim, and restoring a namespace from a backup |
 //! | `history` | a day of measurements for the dashboard's plots |
 
 pub mod admit;
@@ -32,6 +33,7 @@ mod lan;
 pub mod limits;
 pub mod member_health;
 mod peer_routes;
+pub mod restore;
 mod shutdown;
 mod tunnel;
 mod workers;

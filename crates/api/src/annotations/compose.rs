@@ -21,6 +21,10 @@ pub const CONTAINER_OPTIONS: &str = "coracle.dev/container-options";
 /// The Service annotation with the names that lead the Compose pods of its namespace to it. They
 /// are in lower case, separated by commas, and may contain underscores and dots.
 pub const HOST_NAMES: &str = "coracle.dev/host-names";
+/// The annotation of a claim with the name that its volume has under Docker.
+pub const VOLUME_NAME: &str = "coracle.dev/volume-name";
+/// The annotation of an imported directory's claim that names the original, as `HOST:PATH`.
+pub const IMPORTED_FROM: &str = "coracle.dev/imported-from";
 /// The `appProtocol` of a Service port that stands for all ports that the Service does not list.
 pub const ALL_PORTS: &str = "coracle.dev/all-ports";
 

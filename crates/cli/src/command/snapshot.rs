@@ -2,7 +2,6 @@
 //! namespace from one.
 
 mod namespace;
-mod objects;
 pub(super) mod schedule;
 
 use std::fs;

@@ -1,15 +1,17 @@
 //! Reads one namespace from a backup, for a client that restores it through the API.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::fs::File;
+use std::io::{self, Read, Seek as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_api::cluster::images::{ClusterImage, IMAGES, namespace_of_image};
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
-use coracle_api::{Object, ObjectKey, Registry, Resource};
+use coracle_api::{Object, ObjectKey, Registry};
 use coracle_disk::{BackupKey, BackupSections, read_backup};
+use coracle_engine::recovery::namespace::{Contents, SavedClaim, SavedImage, SavedObject};
 pub use coracle_key_value::StoredValue;
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_runtime::canonical_image_name;
@@ -18,7 +20,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::parts::{self, Part, PartError};
-use super::{left_out, open, read, unusable};
+use super::{left_out, read_stream, unusable};
 use crate::volumes::archive;
 
 /// Everything that a verified backup has of one namespace.
@@ -37,60 +39,43 @@ pub struct SavedNamespace {
     pub left_out: Vec<String>,
 }
 
-#[derive(Clone, Debug)]
-pub struct SavedObject {
-    pub resource: Resource,
-    pub value: Value,
+fn not_saved() -> Contents {
+    Contents::Missing("the backup has only the cluster's state".into())
 }
 
+/// Returns `None` for an object that the API does not serve.
+fn saved_object(registry: &Registry, object: &Object) -> Option<SavedObject> {
+    let resource = registry.by_group_resource(&object.key().resource)?;
+    Some(SavedObject {
+        value: object.value(Some(&resource.gvk)),
+        resource: resource.clone(),
+    })
+}
+
+/// An open backup, which can be read several times.
 #[derive(Debug)]
-pub struct SavedClaim {
-    pub object: SavedObject,
-    /// Its PersistentVolume, or null.
-    pub volume: Value,
-    /// `None` if Coracle stored no files for it.
-    pub files: Option<Contents>,
+pub struct BackupFile {
+    /// The name of the file in messages.
+    pub path: PathBuf,
+    pub file: File,
+    pub key: BackupKey,
 }
 
-#[derive(Debug)]
-pub struct SavedImage {
-    pub name: String,
-    pub digest: String,
-    /// The number of its bytes in the backup.
-    pub length: u64,
-    pub contents: Contents,
-}
-
-/// Where the bytes of an image or a volume are.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Contents {
-    /// In the part that [`PartReader::skip_to`] finds by this number.
-    Part(usize),
-    /// The backup lacks them for this reason.
-    Missing(String),
-}
-
-impl Contents {
-    fn not_saved() -> Self {
-        Self::Missing("the backup has only the cluster's state".into())
-    }
-}
-
-impl SavedImage {
-    /// Whether a name, in any spelling, is this image's.
-    pub fn has_name(&self, name: &str) -> bool {
-        canonical_image_name(name).ok() == canonical_image_name(&self.name).ok()
-    }
-}
-
-impl SavedObject {
-    /// Returns `None` for an object that the API does not serve.
-    fn of(registry: &Registry, object: &Object) -> Option<Self> {
-        let resource = registry.by_group_resource(&object.key().resource)?;
-        Some(Self {
-            value: object.value(Some(&resource.gvk)),
-            resource: resource.clone(),
+impl BackupFile {
+    pub fn open(path: &Path, key: &BackupKey) -> Result<Self, Error> {
+        Ok(Self {
+            path: path.to_owned(),
+            file: File::open(path).map_err(|source| Error::file("read", path, source))?,
+            key: key.clone(),
         })
+    }
+
+    /// Returns a reader at the start. It shares its position with all earlier ones.
+    fn rewound(&self) -> Result<Box<dyn Read + Send>, Error> {
+        let unreadable = |source| Error::file("read", &self.path, source);
+        let mut file = self.file.try_clone().map_err(unreadable)?;
+        file.rewind().map_err(unreadable)?;
+        Ok(Box::new(file))
     }
 }
 
@@ -100,12 +85,13 @@ impl SavedNamespace {
     /// # Errors
     ///
     /// Fails in the same cases as [`super::inspect_backup`], and if there is no such namespace.
-    pub fn read(file: &Path, key: &BackupKey, name: &str) -> Result<Self, Error> {
-        let (summary, _, store, mut sections) = read(file, key)?;
+    pub fn read(backup: &BackupFile, name: &str) -> Result<Self, Error> {
+        let file = &backup.path;
+        let (summary, _, store, mut sections) = read_stream(backup.rewound()?, file, &backup.key)?;
         let view = store.view();
         let registry = view.registry();
         let namespace = view.object(&ObjectKey::new(NAMESPACES, "", name));
-        let Some(namespace) = namespace.and_then(|it| SavedObject::of(&registry, it)) else {
+        let Some(namespace) = namespace.and_then(|it| saved_object(&registry, it)) else {
             let message = format!("{} has no namespace {name}", file.display());
             return Err(Error::new(ErrorKind::NotFound, message));
         };
@@ -116,7 +102,7 @@ impl SavedNamespace {
         let mut claims = Vec::new();
         for resource in view.resources() {
             let stored = view.list(&resource, Some(name));
-            let saved = stored.filter_map(|object| SavedObject::of(&registry, object));
+            let saved = stored.filter_map(|object| saved_object(&registry, object));
             if resource == PERSISTENT_VOLUME_CLAIMS {
                 claims.extend(saved.map(|claim| index.claim(&view, claim)));
             } else {
@@ -175,7 +161,7 @@ impl PartIndex {
                     name: listed.version.name,
                     digest: listed.version.digest,
                     length: 0,
-                    contents: Contents::not_saved(),
+                    contents: not_saved(),
                 };
                 index
                     .images
@@ -234,7 +220,7 @@ impl PartIndex {
             Some(Contents::Missing(PartError::AwaitsRestore.to_string()))
         } else {
             let part = self.volumes.get(typed.metadata().name()).cloned();
-            part.or_else(|| parts::has_files(&volume).then(Contents::not_saved))
+            part.or_else(|| parts::has_files(&volume).then(not_saved))
         };
         SavedClaim {
             object,
@@ -254,10 +240,10 @@ pub struct PartReader {
 }
 
 impl PartReader {
-    pub fn open(file: &Path, key: &BackupKey) -> Result<Self, Error> {
-        let (_, _, sections) = read_backup(open(file)?, file, key)?;
+    pub fn open(backup: &BackupFile) -> Result<Self, Error> {
+        let (_, _, sections) = read_backup(backup.rewound()?, &backup.path, &backup.key)?;
         Ok(Self {
-            file: file.to_owned(),
+            file: backup.path.clone(),
             sections: Arc::new(Mutex::new(sections)),
             started: 0,
         })

@@ -141,6 +141,58 @@ pub struct ScheduleChange {
     pub keep: Option<u64>,
 }
 
+/// Names the namespace to restore.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreParameters {
+    /// The namespace.
+    pub namespace: String,
+    /// What to do with something that exists and may differ from the backup: `keep` or `replace`.
+    pub existing: Option<String>,
+}
+
+/// What the restore of a namespace has done, and what it has left out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct RestoredNamespace {
+    /// When the backup was saved, in RFC 3339 format.
+    pub saved_at: String,
+    /// The number of objects that were created or replaced.
+    pub objects: usize,
+    /// The number of images that were imported.
+    pub images: usize,
+    /// The number of keys that were written to the key-value store.
+    pub keys: usize,
+    /// The number of claims that got their files.
+    pub claims: usize,
+    /// What existed and may have differed, and so was kept or replaced.
+    pub conflicts: Vec<String>,
+    /// The Jobs and pods that had finished, and were skipped so that they do not run again.
+    pub finished: Vec<String>,
+    /// The data that the workloads keep outside Coracle, and that no backup has.
+    pub left_out: Vec<String>,
+    /// What could not be restored, each with the reason.
+    pub missing: Vec<String>,
+    /// The files that nodes keep of the namespace's claims, and that may be newer than the backup.
+    pub newer_files: Vec<NewerFiles>,
+    /// Other things to know, such as that a node did not list its kept files.
+    pub warnings: Vec<String>,
+}
+
+/// Kept files that may have writes which a backup lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct NewerFiles {
+    /// The name of their claim.
+    pub claim: String,
+    /// Their ID, for `coracle volume restore --kept`.
+    pub id: String,
+    /// One line that says why, since when and where they are kept.
+    pub description: String,
+}
+
 /// The key that opens a cluster's backups.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BackupKeyFile {

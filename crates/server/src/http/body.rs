@@ -26,7 +26,8 @@ const GZIP_CHUNK_BYTES: usize = 256 << 10;
 const FRAME_BYTES: usize = 16_384 - 9;
 
 /// Converts a response without content negotiation.
-pub fn plain(response: coracle_api::Response) -> Response<Body> {
+pub fn plain(mut response: coracle_api::Response) -> Response<Body> {
+    end_json_line(&mut response);
     let length = length(&response);
     let coracle_api::Response {
         status,
@@ -42,7 +43,8 @@ pub fn plain(response: coracle_api::Response) -> Response<Body> {
 }
 
 /// Converts a response to the encoding that the request's headers ask for.
-pub(crate) fn respond(response: coracle_api::Response, parts: &Parts) -> Response<Body> {
+pub(crate) fn respond(mut response: coracle_api::Response, parts: &Parts) -> Response<Body> {
+    end_json_line(&mut response);
     let length = length(&response);
     let coracle_api::Response {
         status,
@@ -86,6 +88,7 @@ pub(crate) fn list(listing: Listing, parts: &Parts) -> Response<Body> {
     let coracle_api::Response {
         status, headers, ..
     } = listing.head().clone();
+    let listing = listing.chain(is_json(&headers).then_some(Bytes::from_static(b"\n")));
     if accepts_gzip(parts) {
         return compressed(status, &headers, listing);
     }
@@ -94,6 +97,27 @@ pub(crate) fn list(listing: Listing, parts: &Parts) -> Response<Body> {
         _ => streamed(listing),
     };
     with_head(status, &headers, None, body)
+}
+
+/// Ends a JSON body with a newline, as kube-apiserver 1.34 does. Tests of the Python client compare
+/// whole bodies.
+fn end_json_line(response: &mut coracle_api::Response) {
+    let last = response.body.iter_mut().rfind(|chunk| !chunk.is_empty());
+    let Some(last) = last.filter(|last| is_json(&response.headers) && !last.ends_with(b"\n"))
+    else {
+        return;
+    };
+    // A short copy is cheaper than sending a second chunk.
+    if last.len() < FRAME_BYTES {
+        *last = [last, &b"\n"[..]].concat().into();
+    } else {
+        response.body.push(Bytes::from_static(b"\n"));
+    }
+}
+
+fn is_json(headers: &[(&'static str, String)]) -> bool {
+    let mut headers = headers.iter();
+    headers.any(|(name, value)| *name == "content-type" && value.starts_with("application/json"))
 }
 
 fn length(response: &coracle_api::Response) -> usize {

@@ -17,6 +17,7 @@ use coracle_apiserver::rbac::{
 };
 use coracle_credentials::keyring::Credential;
 use coracle_engine::update::CancelDeletion;
+use coracle_manifest::caller::Caller;
 use coracle_manifest::route as manifests;
 use coracle_manifest::run::Verb;
 #[cfg(feature = "wasm")]
@@ -35,7 +36,7 @@ use super::fair::{Flow, Turn};
 use super::request_body::{RequestBody, content_length};
 use super::{
     HttpServer, RemoteClient, accept, admin, body, caller, check_head, dashboard, explain, faults,
-    images, method, passed_headers, query, requests, wait_for_turn,
+    images, method, passed_headers, query, requests, restore, wait_for_turn,
 };
 use crate::{admit, databases};
 
@@ -574,6 +575,14 @@ impl<'a> Incoming<'a> {
             RouteId::SaveSnapshot => {
                 admin::snapshot(server, user, decode(SaveSnapshot, bytes)?).await?
             }
+            RouteId::RestoreNamespace => {
+                let message = "a browser must send a backup as application/octet-stream";
+                self.check_browser(|media| media == b"application/octet-stream", message)?;
+                self.refuse_parameters_except("a restore", &["existing"])?;
+                let wanted = self.parameters(RestoreNamespace);
+                let caller = self.caller();
+                Box::pin(restore::respond(server, &caller, parts, wanted, body)).await?
+            }
             RouteId::GetBackupKey => {
                 let contents = server.api.keyring.identity().backup_key_file();
                 reply(GetBackupKey, &BackupKeyFile { contents })
@@ -701,29 +710,35 @@ impl<'a> Incoming<'a> {
         let report = match manifest {
             Ok(manifest) => {
                 body.count(length + manifests::size(&manifest))?;
-                let mut caller = caller(self.server, self.request.user.clone());
-                // Carry over the client's address, credential and impersonation, so that limits,
-                // revocation and auditing apply to each object.
-                if let Some(RemoteClient { from, .. }) = parts.extensions.get() {
-                    caller.extensions.insert(RemoteClient {
-                        stall_tracker: Arc::default(),
-                        from: *from,
-                    });
-                }
-                if let Some(credential) = self.credential() {
-                    caller.extensions.insert(credential.clone());
-                }
-                for (name, value) in &parts.headers {
-                    if name == "user-agent" || name.as_str().starts_with("impersonate-") {
-                        caller.headers.append(name, value.clone());
-                    }
-                }
-                manifests::run(&caller, verb, &options, &manifest).await
+                manifests::run(&self.caller(), verb, &options, &manifest).await
             }
             Err(report) => report,
         };
         let response = manifests::respond(&report, accept(&parts.headers).as_deref());
         Ok(body::respond(response, parts))
+    }
+
+    /// Returns the means to send further requests on behalf of the client.
+    fn caller(&self) -> Caller {
+        let parts = self.parts;
+        let mut caller = caller(self.server, self.request.user.clone());
+        // Carry over the client's address, credential and impersonation, so that limits,
+        // revocation and auditing apply to each request.
+        if let Some(RemoteClient { from, .. }) = parts.extensions.get() {
+            caller.extensions.insert(RemoteClient {
+                stall_tracker: Arc::default(),
+                from: *from,
+            });
+        }
+        if let Some(credential) = self.credential() {
+            caller.extensions.insert(credential.clone());
+        }
+        for (name, value) in &parts.headers {
+            if name == "user-agent" || name.as_str().starts_with("impersonate-") {
+                caller.headers.append(name, value.clone());
+            }
+        }
+        caller
     }
 
     /// Checks what all routes for databases require, and returns the authorized claim.

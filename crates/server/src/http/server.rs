@@ -50,6 +50,9 @@ pub struct Access {
     /// Limits the number of WebAssembly images in memory, which are too large for
     /// [`crate::limits::Limits::body_bytes`].
     pub image_uploads: coracle_runtime::budget::Budget,
+    /// Held during a restore from an uploaded backup. Each checks for room on the disk as if it were
+    /// alone.
+    pub backup_upload: tokio::sync::Mutex<()>,
     /// The audit log, if it is enabled.
     pub audit: Option<Arc<AuditLog>>,
     /// Admits other machines, if the cluster can have any.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle::cli::restore::{self as transfers, Files};
 use coracle::cli::shell_word;
 use coracle_api::storage::FEATURE_REPLICATED_VOLUMES;
 use coracle_api::typed::{
@@ -21,7 +22,7 @@ use super::existing::{CLAIM, Existing, kind_of, name_of, node_on_this_machine, s
 use super::writers;
 use crate::args::{Claim, ClusterSelector, NamespaceOption};
 use crate::command::object::Object;
-use crate::command::volume::restore::{self, Files, Packed};
+use crate::command::volume::restore::{self, Packed};
 use crate::compose::binds::{CLAIM_PREFIX, real};
 use crate::compose::plan::Plan;
 use crate::compose::project::Project;
@@ -305,7 +306,7 @@ async fn copy(stack: &Stack<'_>, import: &Import<'_>, reader: &Reader, node: &st
         },
         selector: ClusterSelector::default(),
     };
-    let request = restore::Import {
+    let request = transfers::Import {
         saved,
         files: Files::Archive {
             path: import.path.clone(),

@@ -1,10 +1,11 @@
 //! `coracle volume convert`: asks a local claim's node to make the claim replicated, and waits.
 
 use anyhow::{Result, bail};
+use coracle::cli::restore::{check_node, new_move_id};
 use coracle_api::storage::{MOVE_FAILED, MOVED_FROM, Move};
 use coracle_api::typed::PersistentVolume;
 
-use super::{annotation, check, new_id, request_move, until_ended, until_removed, volume_of};
+use super::{annotation, claim_on, until_removed};
 use crate::args::Claim;
 use crate::connection;
 use crate::terminal::{note, print_line};
@@ -20,21 +21,21 @@ pub(super) async fn run(claim: &Claim, conversion: Conversion) -> Result<()> {
     let connection = connection::connect(&claim.selector).await?;
     let name = &claim.name;
     let namespace = claim.namespace.on(&connection);
-    let before = volume_of(&connection, claim).await?;
+    let before = claim_on(&connection, claim).volume().await?;
     let typed = PersistentVolume(&before);
     let request = match (typed.pending_move(), typed.local_node()) {
         // The conversion is already in progress, so just wait for it.
         (Some(request), _) if request.converts => request,
         (_, Some(node)) => {
             let request = Move {
-                id: new_id(),
+                id: new_move_id(),
                 to: node.to_owned(),
                 restores: false,
                 converts: true,
                 force: conversion.force,
             };
-            check(&connection, &before, node).await?;
-            request_move(&connection, claim, &request).await?;
+            check_node(&connection, &before, node).await?;
+            claim_on(&connection, claim).request(&request).await?;
             request
         }
         (_, None) => {
@@ -49,7 +50,7 @@ pub(super) async fn run(claim: &Claim, conversion: Conversion) -> Result<()> {
         "Node {} is converting the claim. To cancel: coracle volume cancel {name} -n {namespace}",
         request.to
     ));
-    let after = until_ended(&connection, claim, &request).await?;
+    let after = claim_on(&connection, claim).until_ended(&request).await?;
     let typed = PersistentVolume(&after);
     if typed.local_node().is_some() || typed.converting_from().is_some() {
         bail!(

@@ -1,12 +1,9 @@
 //! Lists, chooses and purges the files that nodes keep of deleted and replaced claims.
 
-use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::cli::shell_word;
-use coracle_api::storage::kept::{KeptFiles, KeptReason};
+use coracle_api::storage::kept::KeptReason;
 use coracle_base::{Timestamp, human_duration};
 use coracle_routes::table::{GetSettings, ListKeptVersions, PurgeKeptFiles};
 use coracle_routes::types::{HeldFiles, KeptInventory, KeptParameters, KeptVersion};
@@ -18,51 +15,9 @@ use crate::terminal::{confirm, note, print_line, table};
 
 const DESTROYS: &str = "This destroys these kept files for good:";
 
-/// A former state of a claim, as the commands show it.
-#[derive(Debug)]
-struct Version(KeptVersion);
-
-impl Version {
-    fn files(&self) -> &KeptFiles {
-        &self.0.held[0].files
-    }
-
-    fn is_orphaned(&self) -> bool {
-        self.0.held[0].is_orphaned
-    }
-
-    fn reason(&self) -> String {
-        if self.is_orphaned() {
-            return "orphaned".to_owned();
-        }
-        self.files().reason.to_string()
-    }
-
-    fn age(&self) -> Duration {
-        let now = Timestamp::EPOCH + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        now.saturating_since(self.files().time())
-    }
-
-    fn nodes(&self) -> BTreeSet<&str> {
-        self.0.held.iter().map(|held| held.node.as_str()).collect()
-    }
-
-    fn node_list(&self) -> String {
-        Vec::from_iter(self.nodes()).join(", ")
-    }
-
-    fn describe(&self) -> String {
-        let files = self.files();
-        let text = format!(
-            "{}: {}, {} at {}, on {}",
-            files.id,
-            files.title(),
-            self.reason(),
-            files.time(),
-            self.node_list()
-        );
-        printable(&text)
-    }
+fn age(version: &KeptVersion) -> Duration {
+    let now = Timestamp::EPOCH + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.saturating_since(version.files().time())
 }
 
 /// What the user has said about the files to restore.
@@ -77,7 +32,7 @@ pub(super) struct Wanted<'a> {
 #[derive(Debug)]
 pub(super) struct Inventory {
     /// The newest comes first.
-    versions: Vec<Version>,
+    versions: Vec<KeptVersion>,
     /// The nodes that did not answer.
     unknown: Vec<String>,
 }
@@ -96,7 +51,7 @@ impl Inventory {
 
     fn new(inventory: KeptInventory) -> Self {
         Self {
-            versions: inventory.versions.into_iter().map(Version).collect(),
+            versions: inventory.versions,
             unknown: inventory.unknown.into_keys().collect(),
         }
     }
@@ -105,14 +60,14 @@ impl Inventory {
     /// those of a program that has started empty.
     pub(super) fn choose(&self, wanted: &Wanted<'_>) -> Result<&HeldFiles> {
         let claim = wanted.claim;
-        let matches = |version: &&Version| {
+        let matches = |version: &&KeptVersion| {
             let files = version.files();
             match wanted.id {
                 Some(id) => files.id == id && (files.claim == claim || files.claim.is_empty()),
                 None => files.claim == claim && files.reason == KeptReason::Deleted,
             }
         };
-        let found: Vec<&Version> = self.versions.iter().filter(matches).collect();
+        let found: Vec<&KeptVersion> = self.versions.iter().filter(matches).collect();
         let version = match found[..] {
             [] => bail!(
                 "no such files of the claim {claim} are kept; see `coracle volume list`, or name a backup with --from"
@@ -120,9 +75,7 @@ impl Inventory {
             [only] if wanted.id.is_some() => only,
             // A worker can claim to have any files, an orphaned directory may be outdated, and a
             // node that is away may have later files.
-            [only]
-                if !only.0.held[0].is_worker && !only.is_orphaned() && self.unknown.is_empty() =>
-            {
+            [only] if !only.held[0].is_worker && !only.is_orphaned() && self.unknown.is_empty() => {
                 only
             }
             _ => {
@@ -131,20 +84,20 @@ impl Inventory {
                 bail!("choose the files with --kept ID")
             }
         };
-        let best = &version.0.held[0];
+        let best = &version.held[0];
         let Some(node) = wanted.node else {
             ensure!(
-                version.0.is_current,
+                version.is_current,
                 "the kept copies on {} are no intact majority, so they may lack the latest writes; start the other members, or accept that with --to {}",
                 version.node_list(),
                 best.node
             );
             return Ok(best);
         };
-        let held = version.0.held.iter().find(|held| held.node == node).with_context(|| {
+        let held = version.held.iter().find(|held| held.node == node).with_context(|| {
             format!("the files are kept on {}, and can only be restored there; move the claim afterward", version.node_list())
         })?;
-        if !version.0.is_current || held.position() < best.position() {
+        if !version.is_current || held.position() < best.position() {
             note(&format!("The copy on {node} may lack the latest writes."));
         }
         Ok(held)
@@ -152,7 +105,7 @@ impl Inventory {
 }
 
 /// Escapes control characters, which a worker may have sent.
-fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.escape_debug().to_string()
 }
 
@@ -179,9 +132,9 @@ async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
         .await?
         .volume_retention();
     let inventory = Inventory::read(connection).await?;
-    let row = |version: &Version| {
+    let row = |version: &KeptVersion| {
         let files = version.files();
-        let age = version.age();
+        let age = age(version);
         let expiry = if version.is_orphaned() {
             "never".to_owned()
         } else {
@@ -199,40 +152,11 @@ async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
     Ok(inventory.versions.iter().map(row).collect())
 }
 
-/// Prints the kept files that may have writes which the backup of a namespace lacks, with the
-/// commands that restore them. Those end in `options`. The restore of the backup has happened by
-/// now, so a failure is only a note.
-pub(crate) async fn print_newer(
-    connection: &Connection,
-    namespace: &str,
-    saved_at: Timestamp,
-    options: &str,
-) {
-    let mut versions = match Inventory::read(connection).await {
-        Ok(inventory) => inventory.versions,
-        Err(error) => return note(&format!("Could not list the kept files: {error:#}.")),
-    };
-    versions.retain(|version| version.files().is_newer_than_backup(namespace, saved_at));
-    if !versions.is_empty() {
-        print_line("The nodes keep these files, which may be newer than the backup:");
-    }
-    for version in &versions {
-        let files = version.files();
-        let (_, claim) = files.claim.split_once('/').unwrap_or_default();
-        // A worker may have sent any text, and this line is meant to be pasted into a shell.
-        let [claim, id] = [claim, &files.id].map(|word| shell_word(Path::new(&printable(word))));
-        print_line(&format!("  {}", version.describe()));
-        print_line(&format!(
-            "    To use them instead: coracle volume restore {claim} -n {namespace} --kept {id}{options}"
-        ));
-    }
-}
-
 /// Describes the kept files that cannot be fully restored without a node.
 pub(crate) async fn needing_node(connection: &Connection, node: &str) -> Result<Vec<String>> {
     let mut versions = Inventory::read(connection).await?.versions;
-    versions.retain(|version| version.0.needed_nodes.iter().any(|needed| needed == node));
-    Ok(versions.iter().map(Version::describe).collect())
+    versions.retain(|version| version.needed_nodes.iter().any(|needed| needed == node));
+    Ok(versions.iter().map(KeptVersion::describe).collect())
 }
 
 /// Asks for confirmation if a new retention would destroy kept files at once.
@@ -244,11 +168,11 @@ pub(crate) async fn confirm_retention(connection: &Connection, retention: Durati
     let Inventory { versions, unknown } = Inventory::read(connection).await?;
     let expired = versions
         .iter()
-        .filter(|version| !version.is_orphaned() && version.age() >= retention);
+        .filter(|version| !version.is_orphaned() && age(version) >= retention);
     let unlisted = unknown
         .iter()
         .map(|node| format!("any older ones on {node}"));
-    let described: Vec<String> = expired.map(Version::describe).chain(unlisted).collect();
+    let described: Vec<String> = expired.map(KeptVersion::describe).chain(unlisted).collect();
     if claims::warn(DESTROYS, &described) && !confirm("Destroy them?") {
         bail!("nothing was done; pass --yes to shorten the retention without confirmation");
     }
@@ -268,7 +192,7 @@ pub(super) async fn purge(arguments: &VolumePurge) -> Result<()> {
         );
     }
     versions.retain(|version| arguments.all || arguments.ids.contains(&version.files().id));
-    let described: Vec<String> = versions.iter().map(Version::describe).collect();
+    let described: Vec<String> = versions.iter().map(KeptVersion::describe).collect();
     if !claims::warn(DESTROYS, &described) {
         print_line("There is nothing to purge.");
     } else if !arguments.yes && !confirm("Destroy them?") {
@@ -297,7 +221,7 @@ pub(super) async fn purge(arguments: &VolumePurge) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use coracle_api::storage::kept::{CopyPosition, KeptCopy};
+    use coracle_api::storage::kept::{CopyPosition, KeptCopy, KeptFiles};
 
     use super::*;
 

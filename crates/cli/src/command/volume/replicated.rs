@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle::cli::restore::{annotate, until_volume};
 use coracle_api::storage::{DIRECTORY_FAILED, RELEASE_COPIES};
 use coracle_api::typed::{Node, ObjectList, PersistentVolume};
 use coracle_routes::table::ListVolumes;
@@ -15,12 +16,13 @@ use http::Method;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::{MERGE, annotate, bound_volume, until_volume};
+use super::claim_on;
 use crate::args::Claim;
 use crate::command::claims;
 use crate::connection::{self, Connection, encode};
 use crate::terminal::{confirm, note, print_line, table};
 
+const MERGE: &str = "application/merge-patch+json";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const NODES: &str = "/api/v1/nodes";
 /// How long to wait for a volume's group to change its members. The change continues afterward.
@@ -170,7 +172,11 @@ pub(super) struct Revival {
 pub(super) async fn revive(claim: &Claim, revival: Revival) -> Result<()> {
     let connection = connection::connect(&claim.selector).await?;
     let name = &claim.name;
-    let before = Inspected::read(&connection, &bound_volume(&connection, claim).await?).await?;
+    let before = Inspected::read(
+        &connection,
+        &claim_on(&connection, claim).bound_volume().await?,
+    )
+    .await?;
     ensure!(
         !before.is_available(),
         "a majority of the copies of the claim {name} is available, so there is nothing to revive"
@@ -198,7 +204,7 @@ pub(super) async fn revive(claim: &Claim, revival: Revival) -> Result<()> {
         bail!("nothing was done; pass --yes to revive the claim without confirmation");
     }
     // Decide again, because other copies may have come back during the question.
-    let volume = bound_volume(&connection, claim).await?;
+    let volume = claim_on(&connection, claim).bound_volume().await?;
     let current = Inspected::read(&connection, &volume).await?;
     let revived = current.placement.revive(&node, &current.observed);
     let revived = revived.with_context(refused)?;
@@ -208,7 +214,7 @@ pub(super) async fn revive(claim: &Claim, revival: Revival) -> Result<()> {
     let is_available =
         |volume: &Value| Inspected::of(volume, nodes).is_some_and(|it| it.is_available());
     ensure!(
-        until_volume(&connection, &volume, CHANGE_TIMEOUT, is_available).await?,
+        until_volume(&connection, &volume, CHANGE_TIMEOUT, &is_available).await?,
         "the copy on {node} has not started yet; see `coracle why pvc/{name} -n {}`",
         claim.namespace.on(&connection)
     );

@@ -1,7 +1,7 @@
 //! The kept files of all nodes, and which of them are known to have every synced write.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::storage::kept::{CopyPosition, KeptFiles};
 use coracle_base::{OrderBy as _, majority};
@@ -27,6 +27,48 @@ pub struct KeptVersion {
     pub is_current: bool,
     /// The nodes without any one of which no such files would be left.
     pub needed_nodes: Vec<String>,
+}
+
+impl KeptVersion {
+    /// Returns what the node with the most advanced copy says about the files.
+    pub fn files(&self) -> &KeptFiles {
+        &self.held[0].files
+    }
+
+    pub fn is_orphaned(&self) -> bool {
+        self.held[0].is_orphaned
+    }
+
+    /// Returns why the files are kept, in one word.
+    pub fn reason(&self) -> String {
+        if self.is_orphaned() {
+            return "orphaned".to_owned();
+        }
+        self.files().reason.to_string()
+    }
+
+    pub fn nodes(&self) -> BTreeSet<&str> {
+        self.held.iter().map(|held| held.node.as_str()).collect()
+    }
+
+    /// Returns the nodes, separated by commas.
+    pub fn node_list(&self) -> String {
+        Vec::from_iter(self.nodes()).join(", ")
+    }
+
+    /// Returns one line without control characters, which a worker may have sent.
+    pub fn describe(&self) -> String {
+        let files = self.files();
+        let text = format!(
+            "{}: {}, {} at {}, on {}",
+            files.id,
+            files.title(),
+            self.reason(),
+            files.time(),
+            self.node_list()
+        );
+        text.escape_debug().to_string()
+    }
 }
 
 /// Kept files on one node.

@@ -1,7 +1,6 @@
 //! The rules for restoring a namespace's objects: which ones, in which order, and without which
 //! fields. They mostly follow Velero's.
 
-use coracle::cli::backup::namespace::{SavedClaim, SavedObject};
 use coracle_api::json::{items, text};
 use coracle_api::resources::{
     CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES,
@@ -12,6 +11,8 @@ use coracle_api::storage::{BOUND_BY_CONTROLLER, REPLICATED_CLASS, RESTORE_PENDIN
 use coracle_api::typed::{AnyObject, Job, PersistentVolume, Pod, Service};
 use coracle_api::{FOREGROUND, GroupResource, ORPHAN, Resource};
 use serde_json::{Value, json};
+
+use super::{SavedClaim, SavedObject};
 
 const WORKLOADS: [GroupResource; 8] = [
     CRON_JOBS,
@@ -37,7 +38,7 @@ const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/contro
 
 /// When an object is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub enum Stage {
     /// What pods need, such as Services and NetworkPolicies.
     Configuration,
     /// The cluster deletes a token's Secret unless its ServiceAccount exists.
@@ -50,7 +51,7 @@ pub(super) enum Stage {
     Quotas,
 }
 
-pub(super) fn stage(resource: &GroupResource) -> Stage {
+pub fn stage(resource: &GroupResource) -> Stage {
     if *resource == SECRETS {
         Stage::Secrets
     } else if WORKLOADS.contains(resource) {
@@ -64,12 +65,12 @@ pub(super) fn stage(resource: &GroupResource) -> Stage {
     }
 }
 
-pub(super) fn name(object: &SavedObject) -> &str {
+pub fn name(object: &SavedObject) -> &str {
     AnyObject(&object.value).metadata().name()
 }
 
 /// Returns a name such as `deployment/web`.
-pub(super) fn title(object: &SavedObject) -> String {
+pub fn title(object: &SavedObject) -> String {
     format!(
         "{}/{}",
         object.resource.gvk.kind.to_lowercase(),
@@ -78,7 +79,7 @@ pub(super) fn title(object: &SavedObject) -> String {
 }
 
 /// Whether an object is short-lived, or the cluster creates it again from the others.
-pub(super) fn is_derived(object: &SavedObject, all: &[SavedObject]) -> bool {
+pub fn is_derived(object: &SavedObject, all: &[SavedObject]) -> bool {
     let resource = &object.resource.group_resource;
     let mut owners = items(&object.value["metadata"], "ownerReferences").iter();
     let controller = owners.find(|owner| owner["controller"] == true);
@@ -101,7 +102,7 @@ pub(super) fn is_derived(object: &SavedObject, all: &[SavedObject]) -> bool {
 }
 
 /// Whether creating the object would repeat work that is done.
-pub(super) fn has_finished(object: &SavedObject) -> bool {
+pub fn has_finished(object: &SavedObject) -> bool {
     let resource = &object.resource.group_resource;
     (*resource == PODS && Pod(&object.value).is_terminal())
         || (*resource == JOBS && Job(&object.value).finished().is_some())
@@ -109,7 +110,7 @@ pub(super) fn has_finished(object: &SavedObject) -> bool {
 
 /// Returns an object without what the cluster has assigned to it. Two objects are the same to a
 /// restore if these are equal.
-pub(super) fn desired(kind: &Resource, stored: &Value) -> Value {
+pub fn desired(kind: &Resource, stored: &Value) -> Value {
     let resource = &kind.group_resource;
     let mut object = stored.clone();
     let metadata = &stored["metadata"];
@@ -154,7 +155,7 @@ pub(super) fn desired(kind: &Resource, stored: &Value) -> Value {
 }
 
 /// Returns a claim that gets a new volume. If it had files, no pod can use it until they are back.
-pub(super) fn desired_claim(saved: &SavedClaim) -> Value {
+pub fn desired_claim(saved: &SavedClaim) -> Value {
     let mut claim = desired(&saved.object.resource, &saved.object.value);
     let volume = PersistentVolume(&saved.volume);
     if volume.is_managed() {

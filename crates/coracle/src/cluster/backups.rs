@@ -1,11 +1,15 @@
-//! Backups that the cluster saves on a schedule.
+//! Backups on a schedule, and the restore of one namespace.
 
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_api::UserInfo;
+use coracle_node_driver::backup::namespace::BackupFile;
 use coracle_routes::types::ScheduleChange;
+use coracle_server::http::caller;
+use coracle_server::restore::{NamespaceRestore, check_is_complete};
 
-use crate::{Cluster, ClusterResult, Error, ErrorKind};
+use crate::{BackupKey, Cluster, ClusterResult, Error, ErrorKind, Existing, RestoredNamespace};
 
 impl Cluster {
     /// Lets this process's member save a backup in `directory` at intervals of `every`, and keep
@@ -69,5 +73,52 @@ impl Cluster {
     /// Fails on a worker, and without a leader.
     pub async fn end_backup_schedule(&self) -> ClusterResult<()> {
         Ok(self.server().end_backup_schedule(None).await?)
+    }
+
+    /// Restores one namespace from a backup into this running cluster: its objects, the files of its
+    /// claims, its keys, and the images that it uses. The backup may be from another cluster.
+    ///
+    /// Workloads are created only once their data is back. Finished Jobs and pods are skipped. Save
+    /// a backup before you pass [`Existing::Replace`], if you may want to undo that.
+    ///
+    /// ```
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use coracle::{BackupKey, Cluster, Existing};
+    /// # let temporary = tempfile::tempdir()?;
+    /// # let file = temporary.path().join("monday.backup");
+    /// # let cluster = Cluster::builder().nodes(0).start().await?;
+    /// cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: prices}}").await?;
+    /// cluster.save_backup(&file, Some("correct horse battery")).await?;
+    /// cluster.api().delete("configmap/prices").await?;
+    ///
+    /// let key = BackupKey::Passphrase("correct horse battery".into());
+    /// let restored = cluster.restore_namespace(&file, &key, "default", Existing::Refuse).await?;
+    /// assert_eq!(restored.objects, 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - Fails in the same cases as [`inspect_backup`](crate::inspect_backup), and with
+    ///   [`ErrorKind::NotFound`] if the backup has no such namespace.
+    /// - With [`Existing::Refuse`], a conflict is an [`ErrorKind::Api`] with the status code 409.
+    /// - If something cannot be restored, such as a claim whose files the backup lacks, it restores
+    ///   the rest and fails with [`ErrorKind::Failed`].
+    ///
+    /// After an error, or if the future is dropped, call it again with [`Existing::Keep`].
+    pub async fn restore_namespace(
+        &self,
+        file: &Path,
+        key: &BackupKey,
+        namespace: &str,
+        existing: Existing,
+    ) -> ClusterResult<RestoredNamespace> {
+        let client = caller(&self.server(), UserInfo::admin("admin"));
+        let backup = BackupFile::open(file, key)?;
+        let restore = NamespaceRestore::prepare(&client, backup, namespace, existing).await?;
+        let report = restore.run().await?;
+        check_is_complete(namespace, &report)?;
+        Ok(report)
     }
 }

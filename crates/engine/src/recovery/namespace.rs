@@ -1,0 +1,308 @@
+//! Decides what the restore of one namespace writes into a running cluster.
+//!
+//! The driver shows the [`Plan`] each part of the backup, together with what the cluster has in its
+//! place today. Nothing is written before the plan is complete.
+
+pub mod objects;
+
+use std::collections::BTreeSet;
+
+use coracle_api::Resource;
+use coracle_api::typed::PersistentVolume;
+use coracle_base::OrderBy as _;
+use coracle_runtime::canonical_image_name;
+use serde_json::Value;
+
+use self::objects::{Stage, title};
+
+/// What the restore of a namespace does with something that exists, and may differ from the backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Existing {
+    /// The restore fails before it has written anything, and names what differs.
+    #[default]
+    Refuse,
+    /// It stays as it is, and only what is missing is restored. This also continues a restore that
+    /// was interrupted.
+    Keep,
+    /// The backup's version replaces it. That includes the files of claims.
+    Replace,
+}
+
+#[derive(Clone, Debug)]
+pub struct SavedObject {
+    pub resource: Resource,
+    pub value: Value,
+}
+
+#[derive(Clone, Debug)]
+pub struct SavedClaim {
+    pub object: SavedObject,
+    /// Its PersistentVolume, or null.
+    pub volume: Value,
+    /// `None` if Coracle stored no files for it.
+    pub files: Option<Contents>,
+}
+
+#[derive(Clone, Debug)]
+pub struct SavedImage {
+    pub name: String,
+    pub digest: String,
+    /// The number of its bytes in the backup.
+    pub length: u64,
+    pub contents: Contents,
+}
+
+impl SavedImage {
+    /// Whether a name, in any spelling, is this image's.
+    pub fn has_name(&self, name: &str) -> bool {
+        canonical_image_name(name).ok() == canonical_image_name(&self.name).ok()
+    }
+}
+
+/// Where the bytes of an image or a volume are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Contents {
+    /// In the part of the backup with this number.
+    Part(usize),
+    /// The backup lacks them for this reason.
+    Missing(String),
+}
+
+/// What the cluster has today in the place of a saved key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PresentValue {
+    Same,
+    Other,
+    Absent,
+    /// The value is absent or another, and its ServiceAccount will not exist after the restore.
+    WithoutAccount,
+}
+
+/// The writes of a restore, and what it has to tell the user.
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub existing: Existing,
+    /// Begins with the namespace, and includes new claims.
+    objects: Vec<ObjectStep>,
+    /// The claims that get files.
+    pub claims: Vec<ClaimStep>,
+    pub images: Vec<SavedImage>,
+    /// What exists and may differ. It has a step only if it is to be replaced.
+    pub conflicts: BTreeSet<String>,
+    /// Whether the conflicts include images or the files of claims.
+    pub files_differ: bool,
+    /// What is needed, but not in the backup.
+    pub missing: BTreeSet<String>,
+    /// The Jobs and pods that are not started again.
+    pub finished: Vec<String>,
+}
+
+#[derive(Debug)]
+pub struct ObjectStep {
+    pub saved: SavedObject,
+    pub desired: Value,
+    pub stage: Stage,
+    pub action: Action,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Create,
+    Replace,
+}
+
+#[derive(Debug)]
+pub struct ClaimStep {
+    pub saved: SavedClaim,
+    /// Today's volume, or null.
+    pub volume: Value,
+}
+
+impl Plan {
+    pub fn new(existing: Existing) -> Self {
+        Self {
+            existing,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the objects to write, in their order.
+    pub fn objects(&self) -> Vec<&ObjectStep> {
+        let mut steps: Vec<&ObjectStep> = self.objects.iter().collect();
+        steps.order_by_key(|step| step.stage);
+        steps
+    }
+
+    /// Records a conflict, and returns whether the backup wins it.
+    fn overwrites(&mut self, conflict: String) -> bool {
+        self.conflicts.insert(conflict);
+        self.existing == Existing::Replace
+    }
+
+    /// Adds any object but a claim. `present` is the object that has its name today.
+    pub fn add_object(&mut self, saved: &SavedObject, present: Option<&Value>) {
+        if objects::has_finished(saved) {
+            self.finished.push(title(saved));
+            return;
+        }
+        let resource = &saved.resource;
+        let desired = objects::desired(resource, &saved.value);
+        let action = match present {
+            None => Action::Create,
+            Some(present) if objects::desired(resource, present) == desired => return,
+            Some(_) if self.overwrites(title(saved)) => Action::Replace,
+            Some(_) => return,
+        };
+        self.objects.push(ObjectStep {
+            saved: saved.clone(),
+            desired,
+            stage: objects::stage(&resource.group_resource),
+            action,
+        });
+    }
+
+    /// Adds a claim. `present` is the claim that has its name today, and `volume` is bound to that.
+    pub fn add_claim(
+        &mut self,
+        saved: &SavedClaim,
+        present: Option<&Value>,
+        volume: Option<Value>,
+    ) {
+        let claim = title(&saved.object);
+        if present.is_none() {
+            self.objects.push(ObjectStep {
+                saved: saved.object.clone(),
+                desired: objects::desired_claim(saved),
+                stage: Stage::Configuration,
+                action: Action::Create,
+            });
+        }
+        let has_files = volume
+            .as_ref()
+            .map(PersistentVolume)
+            .is_some_and(|volume| !volume.awaits_restore() || volume.converting_from().is_some());
+        let former = PersistentVolume(&saved.volume);
+        let is_foreign = saved.volume.is_object() && !former.is_managed();
+        if has_files && !is_foreign {
+            self.files_differ = true;
+            if !self.overwrites(format!("the files of {claim}")) {
+                return;
+            }
+        }
+        let missing = match &saved.files {
+            Some(Contents::Part(_)) => {
+                self.claims.push(ClaimStep {
+                    saved: saved.clone(),
+                    volume: volume.unwrap_or_default(),
+                });
+                return;
+            }
+            Some(Contents::Missing(reason)) => format!(
+                "the files of {claim} need `coracle volume restore` from another source: {reason}"
+            ),
+            None if is_foreign && !has_files => format!(
+                "{claim} waits until you make the volume {} available again",
+                former.metadata().name()
+            ),
+            None if has_files && !is_foreign => {
+                format!("{claim} keeps its files, because it had none when the backup was saved")
+            }
+            None => return,
+        };
+        self.missing.insert(missing);
+    }
+
+    /// Adds a key of a bucket, and returns whether to write it.
+    pub fn add_value(&mut self, account: &str, bucket: &str, present: PresentValue) -> bool {
+        match present {
+            PresentValue::Same => false,
+            PresentValue::Absent => true,
+            PresentValue::Other => self.overwrites(format!(
+                "keys in bucket {bucket} of serviceaccount/{account}"
+            )),
+            // Keys outlive their account, but cannot be written without it.
+            PresentValue::WithoutAccount => {
+                let keys = format!("the keys of serviceaccount/{account}, until you create it");
+                self.missing.insert(keys);
+                false
+            }
+        }
+    }
+
+    /// Adds an image. `present` is the digest of the image that has its name today.
+    pub fn add_image(&mut self, saved: &SavedImage, present: Option<&str>) {
+        let name = &saved.name;
+        if let Some(digest) = present {
+            if digest == saved.digest {
+                return;
+            }
+            self.files_differ = true;
+            if !self.overwrites(format!("image {name}, in every namespace that uses it")) {
+                return;
+            }
+        }
+        match &saved.contents {
+            Contents::Part(_) => self.images.push(saved.clone()),
+            Contents::Missing(reason) => {
+                self.missing.insert(format!("image {name}: {reason}"));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api::resources::{CONFIG_MAPS, DEPLOYMENTS, RESOURCE_QUOTAS};
+    use coracle_api::{GroupResource, Registry};
+    use serde_json::json;
+
+    use super::*;
+
+    fn saved(resource: &GroupResource, color: &str) -> SavedObject {
+        let registry = Registry::builtin();
+        SavedObject {
+            resource: registry.by_group_resource(resource).unwrap().clone(),
+            value: json!({"metadata": {"name": "web", "uid": color, "labels": {"color": color}}}),
+        }
+    }
+
+    #[test]
+    fn what_differs_is_a_conflict_and_is_written_only_on_request() {
+        for existing in [Existing::Refuse, Existing::Keep, Existing::Replace] {
+            let mut plan = Plan::new(existing);
+            let present = saved(&CONFIG_MAPS, "blue").value;
+            plan.add_object(&saved(&CONFIG_MAPS, "red"), Some(&present));
+            let writes_value = plan.add_value("default", "carts", PresentValue::Other);
+
+            assert_eq!(plan.conflicts.len(), 2);
+            let replaces = existing == Existing::Replace;
+            assert_eq!(writes_value, replaces);
+            assert_eq!(plan.objects().len(), usize::from(replaces));
+        }
+    }
+
+    #[test]
+    fn an_object_that_differs_only_in_what_the_cluster_assigns_is_left_alone() {
+        let mut plan = Plan::new(Existing::Replace);
+        let object = saved(&CONFIG_MAPS, "red");
+        let mut present = object.value.clone();
+        present["metadata"]["uid"] = "another".into();
+        plan.add_object(&object, Some(&present));
+        assert!(plan.conflicts.is_empty() && plan.objects().is_empty());
+    }
+
+    #[test]
+    fn workloads_follow_their_configuration_and_quotas_come_last() {
+        let mut plan = Plan::new(Existing::Refuse);
+        for resource in [RESOURCE_QUOTAS, DEPLOYMENTS, CONFIG_MAPS] {
+            plan.add_object(&saved(&resource, "red"), None);
+        }
+        let steps = plan.objects();
+        let titles: Vec<String> = steps.iter().map(|step| title(&step.saved)).collect();
+        assert_eq!(
+            titles,
+            ["configmap/web", "deployment/web", "resourcequota/web"]
+        );
+    }
+}

@@ -1,0 +1,232 @@
+//! Restores a namespace inside a member: from the body of a request, or from a host's file.
+
+use std::fs::File;
+use std::io::{self, Read, Write as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use axum::body::Body;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use coracle_api::{ObjectKey, Status};
+use coracle_credentials::tls::random_token;
+use coracle_disk::BackupKey;
+use coracle_engine::recovery::namespace::Existing;
+use coracle_manifest::caller::{Caller, Interrupted};
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
+use coracle_node_driver::backup::namespace::BackupFile;
+use coracle_node_driver::images::IMAGE_BYTES_MAX;
+use coracle_os::task::spawn_blocking;
+use coracle_routes::Operation as _;
+use coracle_routes::table::{ImportImage, RestoreNamespace, UPLOAD_PIECE_BYTES_MAX};
+use coracle_routes::types::{ImportedImage, KeptListParameters, NameParameters, RestoreParameters};
+use futures_util::future::BoxFuture;
+use futures_util::{TryStreamExt as _, stream};
+use http::request::Parts;
+use http::{Request, Response, StatusCode};
+
+use super::HttpServer;
+use super::request_body::{RequestBody, content_length};
+use super::routes::reply;
+use crate::restore::{Client, IsOver, NamespaceRestore, read_chunk, successful, with_causes};
+
+const PASSPHRASE_HEADER: &str = "coracle-backup-passphrase";
+const KEY_HEADER: &str = "coracle-backup-key";
+/// What an uploaded backup must leave free on its disk, for the log and for the pods.
+const FREE_BYTES_MIN: u64 = 1 << 30;
+
+impl Client for Caller {
+    fn exchange(&self, request: Request<Bytes>) -> BoxFuture<'_, ClusterResult<Response<Bytes>>> {
+        Box::pin(async move { Ok(self.forward(request).await?) })
+    }
+
+    fn import_image<'a>(
+        &'a self,
+        name: &'a str,
+        bytes: Box<dyn Read + Send>,
+        length: u64,
+    ) -> BoxFuture<'a, ClusterResult<ImportedImage>> {
+        Box::pin(async move {
+            let body = image_body(bytes, length).await.map_err(Status::internal)?;
+            let name = name.to_owned();
+            let request = Request::put(ImportImage.target(&NameParameters { name })).body(body);
+            let response = self
+                .forward_once(request.map_err(Status::internal)?)
+                .await?;
+            Ok(serde_json::from_slice(&successful(response)?).map_err(Status::internal)?)
+        })
+    }
+
+    /// It reads the member's state without authorization, because only administrators restore.
+    fn follow<'a>(
+        &'a self,
+        key: &'a ObjectKey,
+        timeout: Duration,
+        is_over: IsOver<'a>,
+    ) -> BoxFuture<'a, ClusterResult<bool>> {
+        Box::pin(async move {
+            let waiting = self.observer.until(timeout, |view| {
+                let object = view.object(key).map(|object| object.value(None));
+                is_over(object.as_ref()).then_some(())
+            });
+            match waiting.await {
+                Ok(()) => Ok(true),
+                Err(Interrupted::Timeout) => Ok(false),
+                Err(Interrupted::Stopped) => {
+                    Err(Error::new(ErrorKind::Stopped, "the member has stopped"))
+                }
+            }
+        })
+    }
+
+    fn progress(&self, text: &str) {
+        tracing::info!("restoring a namespace: {text}");
+    }
+}
+
+/// The import takes an archive of unknown size for a container image, so only those are streamed
+/// that are too large for WebAssembly.
+async fn image_body(bytes: Box<dyn Read + Send>, length: u64) -> io::Result<Body> {
+    if length <= IMAGE_BYTES_MAX as u64 {
+        let (whole, _) = read_chunk(bytes, length).await?;
+        return Ok(whole.into());
+    }
+    let chunks = stream::try_unfold(bytes, |bytes| async move {
+        let (chunk, rest) = read_chunk(bytes, UPLOAD_PIECE_BYTES_MAX as u64).await?;
+        io::Result::Ok((!chunk.is_empty()).then_some((chunk, rest)))
+    });
+    Ok(Body::from_stream(chunks))
+}
+
+/// Serves [`RestoreNamespace`].
+pub(super) async fn respond(
+    server: &HttpServer,
+    caller: &Caller,
+    parts: &Parts,
+    parameters: RestoreParameters,
+    body: &mut RequestBody,
+) -> Result<Response<Body>, Status> {
+    let existing = match parameters.existing.as_deref() {
+        None => Existing::Refuse,
+        Some("keep") => Existing::Keep,
+        Some("replace") => Existing::Replace,
+        Some(other) => {
+            let message = format!("`existing` must be `keep` or `replace`, not {other:?}");
+            return Err(Status::bad_request(message));
+        }
+    };
+    let key = backup_key(server, parts)?;
+    let length = content_length(parts)?;
+    let namespace = &parameters.namespace;
+    let _turn = server.access.backup_upload.lock().await;
+    let backup = BackupFile {
+        path: "the backup".into(),
+        file: receive(server, length, body).await?,
+        key,
+    };
+
+    let restore = NamespaceRestore::prepare(caller, backup, namespace, existing).await;
+    let report = restore.map_err(|error| status_of(&error))?.run().await;
+    let report = report.map_err(|error| status_of(&error))?;
+    let mut response = reply(RestoreNamespace, &report);
+    if !report.missing.is_empty() {
+        *response.status_mut() = StatusCode::UNPROCESSABLE_ENTITY;
+    }
+    Ok(response)
+}
+
+fn status_of(error: &Error) -> Status {
+    let message = with_causes(error);
+    if let Some(status) = error.status() {
+        return Status::failure(status.code, status.reason, message);
+    }
+    let code = match error.kind() {
+        ErrorKind::Invalid | ErrorKind::Corrupt => 400,
+        ErrorKind::NotFound => 404,
+        ErrorKind::Failed => 422,
+        ErrorKind::Stopped => 503,
+        ErrorKind::Timeout => 504,
+        _ => 500,
+    };
+    Status::failure(code, None, message)
+}
+
+fn backup_key(server: &HttpServer, parts: &Parts) -> Result<BackupKey, Status> {
+    let text = |name: &str| {
+        let decode = |value| String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok();
+        let malformed = || Status::bad_request(format!("the header {name} must be text in Base64"));
+        let value = parts.headers.get(name);
+        value
+            .map(|value| decode(value).ok_or_else(malformed))
+            .transpose()
+    };
+    match (text(PASSPHRASE_HEADER)?, text(KEY_HEADER)?) {
+        (Some(_), Some(_)) => Err(Status::bad_request(
+            "send a passphrase or a key, but not both",
+        )),
+        (Some(passphrase), None) => Ok(BackupKey::Passphrase(passphrase)),
+        (None, Some(contents)) => Ok(BackupKey::Known(vec![contents])),
+        (None, None) => {
+            let own = server.api.keyring.identity().backup_key_file();
+            Ok(BackupKey::Known(vec![own]))
+        }
+    }
+}
+
+/// Stores the body, which is read twice because nothing may be written before it is verified. The
+/// file has no name, so not even a crash leaves it behind.
+async fn receive(server: &HttpServer, length: u64, body: &mut RequestBody) -> Result<File, Status> {
+    let directory = server
+        .origin
+        .data_dir
+        .clone()
+        .unwrap_or_else(std::env::temp_dir);
+    check_room(server, directory.clone(), length).await?;
+    let path = directory.join(format!(
+        "upload-{}.tmp",
+        random_token().map_err(Status::internal)?
+    ));
+    let mut file = on_disk(move || {
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&path)?;
+        std::fs::remove_file(&path).map(|()| file)
+    })
+    .await?;
+    let mut parts = body.parts(server)?;
+    let mut left = length;
+    while let Some(part) = parts.try_next().await? {
+        let too_long = || Status::bad_request("the body is longer than its Content-Length");
+        left = left.checked_sub(part.len() as u64).ok_or_else(too_long)?;
+        file = on_disk(move || file.write_all(&part).map(|()| file)).await?;
+    }
+    Ok(file)
+}
+
+/// Refuses a backup that would fill the disk, or cost kept files their only copy.
+async fn check_room(server: &HttpServer, directory: PathBuf, length: u64) -> Result<(), Status> {
+    let space = on_disk(move || coracle_os::disk::space(&directory)).await?;
+    let mut room = space.bytes.available.saturating_sub(FREE_BYTES_MIN);
+    let node = server.api.data_plane.node.clone();
+    // This fails for a member without a node, which keeps no files.
+    if let Ok(for_work) = server.api.volumes().room(KeptListParameters { node }).await {
+        room = room.min(for_work.bytes.unwrap_or(u64::MAX));
+    }
+    if length <= room {
+        return Ok(());
+    }
+    let message = format!(
+        "this member has room for a backup of {room} bytes, not of {length}; `coracle snapshot restore` needs no such room"
+    );
+    Err(Status::failure(507, None, message))
+}
+
+async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Status> {
+    let done = spawn_blocking(work).await.map_err(Status::internal)?;
+    done.map_err(|error| Status::internal(format!("cannot store the backup: {error}")))
+}

@@ -1,0 +1,169 @@
+//! Restores a claim or a whole namespace into a running cluster.
+//!
+//! A restore is an ordinary client, so admission and the audit log apply to its writes. The same
+//! code serves the route, a host and the CLI, each through its own [`Client`]. The CLI does not
+//! upload a backup, because that holds the keys of the cluster which saved it, and may be far larger
+//! than the namespace.
+
+mod claim;
+mod namespace;
+
+use std::io::Read;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_api::codec::percent;
+use coracle_api::{ObjectKey, Status};
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
+use coracle_routes::types::ImportedImage;
+use coracle_routes::{Operation, Payload};
+use futures_util::future::BoxFuture;
+use http::header::CONTENT_TYPE;
+use http::{Method, Request, Response};
+use serde_json::Value;
+
+pub use self::claim::{
+    Claim, Files, Import, Imported, SHORT_WAIT, annotate, check_node, current_node, new_move_id,
+    stays, until_volume,
+};
+pub use self::namespace::{NamespaceRestore, check_is_complete};
+
+const JSON: &str = "application/json";
+const MERGE: &str = "application/merge-patch+json";
+
+/// Decides whether a wait is over, from the object or from its absence.
+pub type IsOver<'a> = &'a mut (dyn FnMut(Option<&Value>) -> bool + Send);
+
+/// A user's access to the cluster.
+pub trait Client: Send + Sync {
+    /// Sends a request, and returns its response whatever the status code is.
+    fn exchange(&self, request: Request<Bytes>) -> BoxFuture<'_, ClusterResult<Response<Bytes>>>;
+
+    /// Imports an image of `length` bytes.
+    fn import_image<'a>(
+        &'a self,
+        name: &'a str,
+        bytes: Box<dyn Read + Send>,
+        length: u64,
+    ) -> BoxFuture<'a, ClusterResult<ImportedImage>>;
+
+    /// Follows an object of a built-in kind. Returns `false` if the timeout comes first.
+    fn follow<'a>(
+        &'a self,
+        key: &'a ObjectKey,
+        timeout: Duration,
+        is_over: IsOver<'a>,
+    ) -> BoxFuture<'a, ClusterResult<bool>>;
+
+    /// Tells the user what takes its time.
+    fn progress(&self, text: &str);
+}
+
+impl dyn Client + '_ {
+    /// Sends a request with a JSON body unless that is null. `path` is not percent-encoded yet.
+    async fn json(&self, method: Method, path: &str, body: &Value) -> ClusterResult<Value> {
+        let media = if method == Method::PATCH { MERGE } else { JSON };
+        let head = Request::builder()
+            .method(method)
+            .uri(percent::encode(path, "-._~/:"))
+            .header(CONTENT_TYPE, media);
+        let body = match body {
+            Value::Null => Bytes::new(),
+            body => body.to_string().into(),
+        };
+        let response = self.submit(head, body).await?;
+        Ok(serde_json::from_slice(&response).unwrap_or_default())
+    }
+
+    async fn get(&self, path: &str) -> ClusterResult<Value> {
+        self.json(Method::GET, path, &Value::Null).await
+    }
+
+    async fn find(&self, path: &str) -> ClusterResult<Option<Value>> {
+        unless_absent(self.get(path).await)
+    }
+
+    async fn patch(&self, path: &str, patch: &Value) -> ClusterResult<()> {
+        self.json(Method::PATCH, path, patch).await.map(drop)
+    }
+
+    /// Calls a route of Coracle's own API.
+    async fn call<O: Operation>(
+        &self,
+        operation: O,
+        parameters: &O::Parameters,
+        body: &<O::Request as Payload>::Value,
+    ) -> ClusterResult<<O::Response as Payload>::Value> {
+        let mut head = Request::builder()
+            .method(O::ROUTE.method.clone())
+            .uri(operation.target(parameters));
+        if let Some(content) = O::Request::content() {
+            head = head.header(CONTENT_TYPE, content.media_type);
+        }
+        let response = self.submit(head, O::Request::encode(body)).await?;
+        O::Response::decode(response)
+            .map_err(|error| failed("cannot read the server's response").because(error))
+    }
+
+    /// Returns the body of a successful response.
+    async fn submit(&self, head: http::request::Builder, body: Bytes) -> ClusterResult<Bytes> {
+        let request = head.body(body).map_err(|error| {
+            Error::new(ErrorKind::Invalid, "cannot build a request").because(error)
+        })?;
+        Ok(successful(self.exchange(request).await?)?)
+    }
+}
+
+/// Returns the body of a response, or the failure that it reports.
+pub(crate) fn successful(response: Response<Bytes>) -> Result<Bytes, Status> {
+    let code = response.status().as_u16();
+    let body = response.into_body();
+    match coracle_api::Response::json(code, body.clone()).failure() {
+        Some(status) => Err(Status { code, ..status }),
+        None => Ok(body),
+    }
+}
+
+/// Returns whether the server has refused a request with this status code.
+fn has_code(error: &Error, code: u16) -> bool {
+    error.status().is_some_and(|status| status.code == code)
+}
+
+fn unless_absent<T>(result: ClusterResult<T>) -> ClusterResult<Option<T>> {
+    match result {
+        Err(error) if has_code(&error, 404) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn failed(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Failed, message)
+}
+
+/// Returns an error that says what could not be done, and keeps the kind and status of its cause.
+fn because(cause: Error, message: impl Into<String>) -> Error {
+    let status = cause.status().cloned();
+    Error::new(cause.kind(), message)
+        .about(status, None)
+        .because(cause)
+}
+
+/// Returns an error and its causes on one line.
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    let causes: Vec<String> = causes.map(ToString::to_string).collect();
+    causes.join(": ")
+}
+
+/// Reads up to `limit` bytes on another thread, and returns them with the reader.
+pub(crate) async fn read_chunk(
+    mut reader: Box<dyn Read + Send>,
+    limit: u64,
+) -> std::io::Result<(Bytes, Box<dyn Read + Send>)> {
+    let reading = coracle_os::task::spawn_blocking(move || {
+        let mut chunk = Vec::new();
+        (&mut reader).take(limit).read_to_end(&mut chunk)?;
+        Ok((chunk.into(), reader))
+    });
+    reading.await.map_err(std::io::Error::other)?
+}

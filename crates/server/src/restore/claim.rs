@@ -1,0 +1,494 @@
+//! Asks a node to move, convert or fill a claim, and waits for the outcome.
+//!
+//! The request is an annotation of the claim's volume. The node that it names does the work, and
+//! goes on if the client leaves.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use coracle_api::ObjectKey;
+use coracle_api::annotations::compose::{IMPORTED_FROM, VOLUME_NAME};
+use coracle_api::json::set;
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_api::storage::{
+    DATABASE, DIRECTORY, FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, Move, RESTORE_PENDING,
+    SELECTED_NODE,
+};
+use coracle_api::typed::{Node, ObjectList, PersistentVolume, PersistentVolumeClaim};
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
+use coracle_routes::table::{UPLOAD_PIECE_BYTES_MAX, UploadVolume};
+use coracle_routes::types::UploadParameters;
+use coracle_volume::ReplicatedVolume;
+use futures_util::future::BoxFuture;
+use http::Method;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{Client, because, failed, read_chunk};
+
+/// How long to wait for a new claim's volume, and for the old node to remove its directory.
+pub const SHORT_WAIT: Duration = Duration::from_secs(30);
+/// How often a request is tried while nodes keep changing the volume.
+const ATTEMPTS_MAX: usize = 20;
+/// How often an upload reports its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A claim of the cluster, which need not exist.
+#[derive(Clone, Copy)]
+#[expect(
+    missing_debug_implementations,
+    reason = "a client may hold credentials"
+)]
+pub struct Claim<'a> {
+    pub client: &'a dyn Client,
+    pub namespace: &'a str,
+    pub name: &'a str,
+}
+
+/// A request to fill a claim.
+#[expect(missing_debug_implementations, reason = "it holds a reader")]
+pub struct Import {
+    /// The claim as it was, from which a missing one is created.
+    pub saved: Value,
+    pub files: Files,
+    /// The node that does the work. Defaults to the claim's own, or the cluster's only one.
+    pub to: Option<String>,
+    /// Whether to delete pods that no controller would recreate.
+    pub force: bool,
+}
+
+/// Where the files of an [`Import`] are.
+#[expect(missing_debug_implementations, reason = "it holds a reader")]
+pub enum Files {
+    /// An archive to upload. Messages name `path`.
+    Archive {
+        path: PathBuf,
+        reader: Box<dyn Read + Send>,
+    },
+    /// Files that the node has kept.
+    Kept { id: String },
+}
+
+/// The outcome of an [`Import`].
+#[derive(Debug)]
+pub struct Imported {
+    /// The node that has the files, or `None` if the claim is replicated.
+    pub node: Option<String>,
+    /// Whether the claim had files before.
+    pub has_replaced: bool,
+}
+
+impl<'a> Claim<'a> {
+    fn collection(self) -> String {
+        format!(
+            "/api/v1/namespaces/{}/persistentvolumeclaims",
+            self.namespace
+        )
+    }
+
+    fn path(self) -> String {
+        format!("{}/{}", self.collection(), self.name)
+    }
+
+    /// Returns the claim, if it exists.
+    pub fn find(self) -> BoxFuture<'a, ClusterResult<Option<Value>>> {
+        Box::pin(async move { self.client.find(&self.path()).await })
+    }
+
+    /// Like [`Self::find`], but fails if the claim is being deleted.
+    pub fn find_lasting(self) -> BoxFuture<'a, ClusterResult<Option<Value>>> {
+        Box::pin(async move {
+            let found = self.find().await?;
+            let claim = found.as_ref().map(PersistentVolumeClaim);
+            if claim.is_some_and(|claim| claim.metadata().deletion_timestamp().is_some()) {
+                return Err(failed(format!(
+                    "the claim {0} is being deleted, but still has its files; to keep them: coracle volume cancel {0} -n {1}",
+                    self.name, self.namespace
+                )));
+            }
+            Ok(found)
+        })
+    }
+
+    /// Returns the claim's volume, whatever its driver.
+    pub fn bound_volume(self) -> BoxFuture<'a, ClusterResult<Value>> {
+        Box::pin(async move {
+            let found = self.client.get(&self.path()).await?;
+            let name = PersistentVolumeClaim(&found).spec().volume_name();
+            if name.is_empty() {
+                return Err(failed(format!("the claim {} has no volume yet", self.name)));
+            }
+            self.client.get(&volume_path(name)).await
+        })
+    }
+
+    /// Returns the claim's local or replicated volume.
+    pub fn volume(self) -> BoxFuture<'a, ClusterResult<Value>> {
+        Box::pin(async move {
+            let volume = self.bound_volume().await?;
+            if !PersistentVolume(&volume).is_managed() {
+                let name = PersistentVolume(&volume).metadata().name();
+                return Err(failed(format!(
+                    "Coracle did not create the volume {name}, and will not touch its files"
+                )));
+            }
+            Ok(volume)
+        })
+    }
+
+    /// Stores a request in the claim's volume, unless it has another.
+    pub fn request(self, transfer: &'a Move) -> BoxFuture<'a, ClusterResult<()>> {
+        Box::pin(async move {
+            let annotations = json!({MOVE: json!(transfer).to_string(), MOVE_FAILED: null});
+            let mut volume = self.volume().await?;
+            let mut attempts = 1;
+            loop {
+                if annotation(&volume, MOVE).is_some() {
+                    return Err(failed(
+                        "the claim has another request; wait, or run `coracle volume cancel`",
+                    ));
+                }
+                let Err(error) = annotate(self.client, &volume, annotations.clone()).await else {
+                    return Ok(());
+                };
+                // The reports of a new replicated volume's nodes conflict with the request.
+                let latest = self.volume().await?;
+                if latest == volume || attempts == ATTEMPTS_MAX {
+                    return Err(error);
+                }
+                volume = latest;
+                attempts += 1;
+            }
+        })
+    }
+
+    /// Waits until a move or a restore has succeeded, and returns the volume.
+    pub fn until_done(self, transfer: &'a Move) -> BoxFuture<'a, ClusterResult<Value>> {
+        Box::pin(async move {
+            let Self {
+                namespace, name, ..
+            } = self;
+            self.client.progress(&format!(
+                "Node {} is taking over the claim. To cancel: coracle volume cancel {name} -n {namespace}",
+                transfer.to
+            ));
+            let volume = self.until_ended(transfer).await?;
+            let typed = PersistentVolume(&volume);
+            let is_unfinished = match typed.local_node() {
+                Some(node) => node != transfer.to,
+                None => typed.awaits_restore(),
+            };
+            let cancelled = is_unfinished.then_some("it was cancelled");
+            match annotation(&volume, MOVE_FAILED).or(cancelled) {
+                Some(reason) if typed.awaits_restore() => Err(failed(format!(
+                    "the claim {name} is still empty, and its pods wait until a restore succeeds: {reason}"
+                ))),
+                Some(reason) => Err(failed(format!(
+                    "the claim {name} {} with its files: {reason}",
+                    stays(&volume)
+                ))),
+                None => Ok(volume),
+            }
+        })
+    }
+
+    /// Waits until a request has succeeded or failed, and returns the volume.
+    pub fn until_ended(self, transfer: &'a Move) -> BoxFuture<'a, ClusterResult<Value>> {
+        let has_ended = move |volume: &Value| {
+            PersistentVolume(volume).pending_move().as_ref() != Some(transfer)
+        };
+        let waiting = async move {
+            let mut volume = self.volume().await?;
+            while !has_ended(&volume) {
+                until_volume(self.client, &volume, Duration::MAX, &has_ended).await?;
+                volume = self.volume().await?;
+            }
+            Ok(volume)
+        };
+        Box::pin(async move {
+            let ended = waiting.await;
+            ended.map_err(|error| because(error, "the operation continues without this command"))
+        })
+    }
+
+    /// Fills the claim, and creates it first if necessary.
+    pub fn import(self, import: Import) -> BoxFuture<'a, ClusterResult<Imported>> {
+        Box::pin(async move {
+            let present = self.find_lasting().await?;
+            let size = PersistentVolumeClaim(&import.saved).requested_size();
+            if present.is_none() && size == Some("") {
+                return Err(failed(format!(
+                    "the claim {}/{} does not exist, and these files do not say its class and size; create the claim first",
+                    self.namespace, self.name
+                )));
+            }
+            let was_bound = present.as_ref().is_some_and(is_bound);
+            let before = if was_bound {
+                self.volume().await?
+            } else {
+                Value::Null
+            };
+            let to = match import.to.or_else(|| current_node(&before)) {
+                Some(node) => node,
+                None => self.only_node().await?,
+            };
+            check_node(self.client, &before, &to).await?;
+            let id = match import.files {
+                Files::Kept { id } => id,
+                // Upload the archive first, so that a failed upload leaves the claim untouched.
+                Files::Archive { path, reader } => upload(self.client, &to, &path, reader).await?,
+            };
+            if !was_bound {
+                let recreated = present.is_none().then_some(&import.saved);
+                self.bind(recreated, &to).await?;
+            }
+            // Check again, because the volume or the node may have changed during the upload.
+            check_node(self.client, &self.volume().await?, &to).await?;
+            let transfer = Move {
+                id,
+                to,
+                restores: true,
+                converts: false,
+                force: import.force,
+            };
+            self.request(&transfer).await?;
+            let volume = self.until_done(&transfer).await?;
+            Ok(Imported {
+                node: PersistentVolume(&volume).local_node().map(str::to_owned),
+                has_replaced: was_bound && !PersistentVolume(&before).awaits_restore(),
+            })
+        })
+    }
+
+    /// Returns the cluster's only node that can store files.
+    async fn only_node(self) -> ClusterResult<String> {
+        let list = self.client.get("/api/v1/nodes").await?;
+        let nodes = ObjectList(&list).items().iter().map(Node);
+        let real: Vec<Node<'_>> = nodes.filter(|node| is_real(*node)).collect();
+        match real[..] {
+            [only] => Ok(only.metadata().name().to_owned()),
+            _ => Err(failed(format!(
+                "the claim {}/{} has no node; choose one with --to",
+                self.namespace, self.name
+            ))),
+        }
+    }
+
+    /// Binds the claim to an empty volume on a node, which no pod can use before the restore. A
+    /// deleted claim is first created again from `recreated`.
+    async fn bind(self, recreated: Option<&Value>, node: &str) -> ClusterResult<()> {
+        let mut object =
+            json!({"metadata": {"annotations": {SELECTED_NODE: node, RESTORE_PENDING: "true"}}});
+        if let Some(saved) = recreated {
+            object["metadata"]["name"] = self.name.into();
+            copy_claim(PersistentVolumeClaim(saved), &mut object);
+            let collection = self.collection();
+            self.client.json(Method::POST, &collection, &object).await?;
+        } else {
+            self.client.patch(&self.path(), &object).await?;
+        }
+        if !self.becomes_provisioned().await? {
+            let message = format!(
+                "no volume was provisioned for the claim; see `coracle why pvc/{} -n {}`",
+                self.name, self.namespace
+            );
+            return Err(Error::new(ErrorKind::Timeout, message));
+        }
+        // The volume has inherited the annotation.
+        self.clear_restore_pending().await
+    }
+
+    /// Removes the annotation from the claim, so that a copy of its manifest does not wait for a
+    /// restore.
+    pub(super) async fn clear_restore_pending(self) -> ClusterResult<()> {
+        let patch = json!({"metadata": {"annotations": {RESTORE_PENDING: null}}});
+        self.client.patch(&self.path(), &patch).await
+    }
+
+    /// Waits until the node has finished its own writes to the claim's new volume, which would
+    /// conflict with the restore request.
+    async fn becomes_provisioned(self) -> ClusterResult<bool> {
+        let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, self.namespace, self.name);
+        let mut has_volume = |claim: Option<&Value>| claim.is_some_and(is_bound);
+        if !self
+            .client
+            .follow(&key, SHORT_WAIT, &mut has_volume)
+            .await?
+        {
+            return Ok(false);
+        }
+        let is_provisioned = |volume: &Value| {
+            let typed = PersistentVolume(volume);
+            let has_place =
+                annotation(volume, DIRECTORY).is_some() || typed.replicated_handle().is_some();
+            has_place && typed.status().phase() == "Bound"
+        };
+        let volume = self.volume().await?;
+        until_volume(self.client, &volume, SHORT_WAIT, &is_provisioned).await
+    }
+}
+
+/// Gives a new claim the class, the size and the labels of a saved one.
+fn copy_claim(saved: PersistentVolumeClaim<'_>, object: &mut Value) {
+    object["apiVersion"] = "v1".into();
+    object["kind"] = "PersistentVolumeClaim".into();
+    object["metadata"]["labels"] = saved.metadata().labels().json().clone();
+    // These say what the claim is to the Compose project that its labels name.
+    if !saved.metadata().labels().json().is_null() {
+        for key in [VOLUME_NAME, IMPORTED_FROM] {
+            let value = saved.metadata().annotations().get(key);
+            set(&mut object["metadata"]["annotations"], key, value);
+        }
+    }
+    if saved.is_database() {
+        object["metadata"]["annotations"][DATABASE] = "true".into();
+    }
+    object["spec"]["accessModes"] = saved.spec().access_modes().json().into();
+    object["spec"]["resources"] = saved.spec().resources().json().clone();
+    object["spec"]["storageClassName"] = saved.spec().storage_class_name().into();
+}
+
+/// Sends an archive to a node, and returns the ID of the upload.
+async fn upload(
+    client: &dyn Client,
+    node: &str,
+    path: &Path,
+    mut archive: Box<dyn Read + Send>,
+) -> ClusterResult<String> {
+    let id = new_move_id();
+    let mut offset = 0;
+    let mut reported = Instant::now();
+    loop {
+        let read = read_chunk(archive, UPLOAD_PIECE_BYTES_MAX as u64).await;
+        let unusable = |error| failed(format!("{} cannot be used", path.display())).because(error);
+        let (chunk, rest) = read.map_err(unusable)?;
+        if chunk.is_empty() {
+            return Ok(id);
+        }
+        archive = rest;
+        let parameters = UploadParameters {
+            node: node.to_owned(),
+            upload: id.clone(),
+            offset: Some(offset),
+        };
+        let sent = client.call(UploadVolume, &parameters, &chunk).await;
+        sent.map_err(|error| because(error, format!("cannot upload the files to node {node}")))?;
+        offset += chunk.len() as u64;
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            client.progress(&format!("Sent {} MiB to node {node}.", offset >> 20));
+            reported = Instant::now();
+        }
+    }
+}
+
+/// Waits until a volume meets a condition. Returns `false` on timeout, or if it is deleted.
+pub fn until_volume<'a>(
+    client: &'a dyn Client,
+    volume: &'a Value,
+    timeout: Duration,
+    condition: &'a (dyn Fn(&Value) -> bool + Sync),
+) -> BoxFuture<'a, ClusterResult<bool>> {
+    Box::pin(async move {
+        let name = PersistentVolume(volume).metadata().name();
+        let key = ObjectKey::new(PERSISTENT_VOLUMES, "", name);
+        let mut exists = true;
+        let mut is_over = |found: Option<&Value>| {
+            exists = found.is_some();
+            found.is_none_or(condition)
+        };
+        let is_met = client.follow(&key, timeout, &mut is_over).await?;
+        Ok(is_met && exists)
+    })
+}
+
+/// Rejects a node that would never perform a move, and a volume that already has one pending.
+pub fn check_node<'a>(
+    client: &'a dyn Client,
+    volume: &'a Value,
+    to: &'a str,
+) -> BoxFuture<'a, ClusterResult<()>> {
+    Box::pin(async move {
+        let volume = PersistentVolume(volume);
+        if let Some(transfer) = volume.pending_move() {
+            return Err(failed(format!(
+                "the claim is being moved to node {}; wait, or run `coracle volume cancel`",
+                transfer.to
+            )));
+        }
+        let node = client.get(&format!("/api/v1/nodes/{to}")).await?;
+        let node = Node(&node);
+        let mut features = node.status().declared_features();
+        let can_hold = volume.replicated_handle().is_none()
+            || features.any(|feature| feature == FEATURE_REPLICATED_VOLUMES);
+        let problem = if !node.is_ready() {
+            "is not ready"
+        } else if !is_real(node) {
+            "is a fake node, or its Coracle is too old"
+        } else if node.spec().unschedulable() {
+            "is cordoned, so the claim's pods could not start there"
+        } else if !can_hold {
+            "cannot hold a copy of a replicated volume; choose a full member with --to"
+        } else {
+            return Ok(());
+        };
+        Err(failed(format!("node {to} {problem}")))
+    })
+}
+
+/// Patches a volume's annotations. Fails if the volume has changed since it was read.
+pub fn annotate<'a>(
+    client: &'a dyn Client,
+    volume: &'a Value,
+    annotations: Value,
+) -> BoxFuture<'a, ClusterResult<()>> {
+    Box::pin(async move {
+        let metadata = PersistentVolume(volume).metadata();
+        let version = metadata.resource_version();
+        let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
+        client.patch(&volume_path(metadata.name()), &patch).await
+    })
+}
+
+/// Returns the node of a local volume, or a node with a copy of a replicated one.
+pub fn current_node(volume: &Value) -> Option<String> {
+    let volume = PersistentVolume(volume);
+    let Some(ReplicatedVolume { placement, .. }) = ReplicatedVolume::of(volume) else {
+        return volume.local_node().map(str::to_owned);
+    };
+    let first = placement.staying().next().map(|copy| copy.node.as_str());
+    placement.writer_node().or(first).map(str::to_owned)
+}
+
+/// Says where a volume is after a request has failed. Its claim is the sentence's subject.
+pub fn stays(volume: &Value) -> String {
+    let volume = PersistentVolume(volume);
+    match volume.local_node().or_else(|| volume.converting_from()) {
+        Some(node) => format!("stays on node {node}"),
+        None if volume.awaits_restore() => "waits until a restore succeeds".to_owned(),
+        None => "stays as it is".to_owned(),
+    }
+}
+
+/// Returns an ID that no other request has had.
+pub fn new_move_id() -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    format!("{:x}p{}", now.as_nanos(), std::process::id())
+}
+
+pub(super) fn volume_path(name: &str) -> String {
+    format!("/api/v1/persistentvolumes/{name}")
+}
+
+pub(super) fn is_bound(claim: &Value) -> bool {
+    PersistentVolumeClaim(claim).status().phase() == "Bound"
+}
+
+/// A fake node stores no files.
+fn is_real(node: Node<'_>) -> bool {
+    node.runtime_handlers().is_some()
+}
+
+fn annotation<'a>(volume: &'a Value, key: &str) -> Option<&'a str> {
+    PersistentVolume(volume).metadata().annotations().get(key)
+}
