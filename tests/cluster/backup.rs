@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle::function::Context;
 use coracle::{
-    BackupKey, Cluster, ClusterBuilder, ErrorKind, inspect_backup, recover, restore_backup,
+    BackupKey, Cluster, ClusterBuilder, ErrorKind, Existing, inspect_backup, recover, restore_backup,
 };
 use coracle_api::{Method, Request, Response, UserInfo};
 use serde_json::json;
@@ -488,4 +488,85 @@ async fn a_function_that_writes_all_the_time_is_saved_at_one_instant() {
         assert!(first == last || first == last + 1, "{first} and {last}");
     }
     until_notes_are_served(&cluster, "desk").await;
+}
+
+const PASSPHRASE: &str = "correct horse battery";
+
+/// Saves a cluster that serves [`NOTES`] from the node `old`.
+async fn save_notes(directory: &Path) -> std::path::PathBuf {
+    let file = directory.join("a.backup");
+    let old = machine("old").data_dir(directory.join("old"));
+    let old = old.start().await.unwrap();
+    start_notes(&old, "old").await;
+    create(&old, "prices").await;
+    old.save_backup(&file, Some(PASSPHRASE)).await.unwrap();
+    old.shutdown().await.unwrap();
+    file
+}
+
+#[tokio::test]
+async fn a_host_restores_a_namespace_with_its_files_into_another_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = save_notes(directory.path()).await;
+    let key = BackupKey::Passphrase(PASSPHRASE.into());
+    let new = machine("new").data_dir(directory.path().join("new"));
+    let cluster = new.start().await.unwrap();
+    let restore = |namespace, existing| cluster.restore_namespace(&file, &key, namespace, existing);
+
+    let unknown = restore("shop", Existing::Refuse).await.unwrap_err();
+    assert_eq!(unknown.kind(), ErrorKind::NotFound);
+    let restored = restore("default", Existing::Keep).await.unwrap();
+    assert_eq!(restored.claims, 1);
+    until_notes_are_served(&cluster, "old").await;
+
+    let refused = restore("default", Existing::Refuse).await.unwrap_err();
+    assert_eq!(refused.status().unwrap().code, 409);
+    let files = "the files of persistentvolumeclaim/notes";
+    assert!(refused.to_string().contains(files), "{refused}");
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn an_http_client_restores_a_namespace_if_it_is_an_administrator_with_the_key() {
+    use base64::Engine as _;
+
+    let directory = tempfile::tempdir().unwrap();
+    let backup = std::fs::read(save_notes(directory.path()).await).unwrap();
+    let data = directory.path().join("new");
+    let cluster = machine("new").data_dir(&data).start().await.unwrap();
+    let post = async |client: coracle::ApiClient, query: &str, passphrase: &str, body: &[u8]| {
+        let passphrase = base64::prelude::BASE64_STANDARD.encode(passphrase);
+        let request = http::Request::post(format!("/coracle/v1/namespaces/default/restore{query}"))
+            .header("content-length", body.len())
+            .header("coracle-backup-passphrase", passphrase)
+            .body(http_body_util::Full::from(body.to_vec()));
+        let response = client.fetch(request.unwrap()).await.unwrap();
+        assert!(response.body().ends_with(b"}\n"));
+        let body: serde_json::Value = serde_json::from_slice(response.body()).unwrap();
+        (response.status().as_u16(), body)
+    };
+    let keep = "?existing=keep";
+
+    let tenant = cluster.api().as_user("jane", &[]);
+    assert_eq!(post(tenant, keep, PASSPHRASE, &backup).await.0, 403);
+    for (query, passphrase, body) in [
+        (keep, "not the passphrase", &backup[..]),
+        (keep, PASSPHRASE, &backup[..backup.len() - 1]),
+        ("?existing=maybe", PASSPHRASE, &backup),
+        ("?dryRun=All", PASSPHRASE, &backup),
+    ] {
+        let (code, status) = post(cluster.api(), query, passphrase, body).await;
+        assert_eq!(code, 400, "{status}");
+    }
+    assert!(!maps(&cluster).await.0.contains(&"prices".to_owned()));
+
+    let (code, report) = post(cluster.api(), keep, PASSPHRASE, &backup).await;
+    assert_eq!((code, &report["claims"]), (200, &json!(1)), "{report}");
+    until_notes_are_served(&cluster, "old").await;
+    assert_eq!(post(cluster.api(), "", PASSPHRASE, &backup).await.0, 409);
+
+    let (code, report) = post(cluster.api(), "?existing=replace", PASSPHRASE, &backup).await;
+    assert_eq!(code, 200, "{report}");
+    assert_eq!(report["newerFiles"][0]["claim"], "notes", "{report}");
+    cluster.shutdown().await.unwrap();
 }

@@ -215,14 +215,12 @@ impl Admission {
         let has_room = |running: u32| self.has_room(&container.account.memory, running);
         let idle = self.pool.try_admit(turn, &has_room).ok()?;
         let slot = Slot::new(self);
-        let start = match idle {
-            Some(idle) => Start::Idle(idle),
-            None => {
-                let code = container.program().loaded_code()?;
-                let permit = self.instances().try_acquire()?;
-                Start::New(self.new_instance(shared, container, code, permit))
-            }
-        };
+        if let Some(idle) = idle {
+            return Some(slot.with(Start::Idle(idle)));
+        }
+        let code = container.program().loaded_code()?;
+        let permit = self.instances().try_acquire()?;
+        let start = Start::New(self.new_instance(shared, container, code, permit));
         Some(slot.with(start))
     }
 

@@ -65,15 +65,14 @@ fn carry<'a>(
             let due = in_flight.next_wakeup();
             tokio::select! {
                 biased;
-                next = sent.next(), if is_open => match next {
-                    Some(datagram) => {
+                next = sent.next(), if is_open => {
+                    if let Some(datagram) = next {
                         in_flight.send(faults.now(), datagram, route, &mut faults.rules.lock());
-                    }
-                    None => {
+                    } else {
                         is_open = false;
                         in_flight.is_receiver_gone |= has_closed.swap(true, Ordering::Relaxed);
                     }
-                },
+                }
                 () = faults.wake_at(due) => {}
             }
             // While the sender is open, only the receiver can have closed.
