@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use coracle::function::Context;
 use coracle::{
-    BackupKey, Cluster, ClusterBuilder, ErrorKind, Existing, inspect_backup, recover, restore_backup,
+    BackupKey, Cluster, ClusterBuilder, ErrorKind, Existing, inspect_backup, recover,
+    restore_backup,
 };
 use coracle_api::{Method, Request, Response, UserInfo};
 use serde_json::json;

@@ -249,6 +249,7 @@ impl Search<'_> {
             }
             false
         });
+        drop(tasks);
         if let Some(found) = found {
             let task = task_of(&self.baselines, found.outcome.seed, None);
             return Err(self.explain(found.outcome, &task));

@@ -218,7 +218,7 @@ impl Faults<'_> {
         Ok(())
     }
 
-    fn object(&self, key: &ObjectKey) -> ClusterResult<Value> {
+    fn object(self, key: &ObjectKey) -> ClusterResult<Value> {
         let found = self
             .cluster
             .server()
