@@ -42,6 +42,7 @@ pub(crate) mod sql;
 mod status;
 mod token;
 mod unmounted;
+mod untested;
 mod up;
 mod user;
 mod volume;

@@ -13,6 +13,8 @@ pub use coracle_simulation::{
     CheckResult, Detail, Exercise, FaultKind, Finding, Occurrences, ParseFaultKindError, Plan,
     PlanError, Progress, RetryingClient, SimulationError, Summary,
 };
+#[cfg(feature = "simulation")]
+pub use coracle_why::Untested;
 
 #[cfg(feature = "simulation")]
 pub use self::builder::Simulation;

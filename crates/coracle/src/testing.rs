@@ -14,6 +14,8 @@ pub use coracle_search::objects::Objects;
 #[cfg(feature = "testing")]
 pub use coracle_search::search::{SearchFailure, SearchSummary};
 pub use coracle_server::fault::{Effect, Fault};
+#[cfg(feature = "testing")]
+pub use coracle_why::Untested;
 
 #[cfg(feature = "testing")]
 pub use self::search::Search;

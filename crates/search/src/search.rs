@@ -1,5 +1,5 @@
-//! The order of a search's runs: at least three without faults, then single faults, second faults and
-//! random pairs, within limits on their number and their time.
+//! The order of a search's runs: at least three without faults, then single faults, second faults
+//! and random pairs, within limits on their number and their time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,7 +26,8 @@ pub const RUNS_MAX: usize = 2_000;
 /// controller's requests.
 pub const SECOND_FAULTS_MAX: usize = 100;
 /// The maximum number of further fault-free runs that show whether an order is random. Go reverses
-/// a map with two entries only one time in eight, and this many runs miss that once in 200 searches.
+/// a map with two entries only one time in eight, and this many runs miss that once in 200
+/// searches.
 const ORDER_RUNS_MAX: u64 = 40;
 /// The maximum number of fault-free runs that are repeated because two disagree in what exists.
 /// Either of them may have been too short, and so may one repetition.
@@ -87,8 +88,8 @@ impl fmt::Display for SearchSummary {
     }
 }
 
-/// A bug, what a search has not tested, or the reason why it cannot run. `Display` and `Debug` print
-/// the whole report.
+/// A bug, what a search has not tested, or the reason why it cannot run. `Display` and `Debug`
+/// print the whole report.
 pub struct SearchFailure {
     plan: Vec<Fault>,
     problems: Vec<String>,
@@ -151,7 +152,8 @@ impl std::error::Error for SearchFailure {}
 
 pub type SearchResult = Result<SearchSummary, SearchFailure>;
 
-/// A scenario, and which runs of it to make. The methods of `coracle::testing::Search` document the fields.
+/// A scenario, and which runs of it to make. The methods of `coracle::testing::Search` document the
+/// fields.
 #[expect(missing_debug_implementations, reason = "it holds closures")]
 pub struct Search {
     pub scenario: Scenario,
@@ -334,9 +336,9 @@ impl Search {
         }
     }
 
-    /// Repeats two fault-free runs in turn until the same objects and fields exist in both. What one
-    /// of them lacks would otherwise pass for random, and hide a bug that loses it. Returns what
-    /// they still disagree about.
+    /// Repeats two fault-free runs in turn until the same objects and fields exist in both. What
+    /// one of them lacks would otherwise pass for random, and hide a bug that loses it. Returns
+    /// what they still disagree about.
     fn repeat_until_agreement(
         &self,
         expected: &mut Run,

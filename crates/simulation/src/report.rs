@@ -19,8 +19,8 @@ use crate::timeline::Timeline;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Detail {
-    /// Everything near each fault: the 40 lines before it begins, takes effect or is healed, and the
-    /// 80 after that. Of the end of the run, it has 30 lines, and 10 messages or other calls.
+    /// Everything near each fault: the 40 lines before it begins, takes effect or is healed, and
+    /// the 80 after that. Of the end of the run, it has 30 lines, and 10 messages or other calls.
     Excerpt,
     /// Every line that the cluster's trace has kept, with all messages, disk calls and store calls.
     Everything,

@@ -29,8 +29,8 @@ use crate::situation::{Occurrences, Situations};
 const FAULT_FREE_SEED: u64 = 0;
 /// A check that ends sooner than this leaves no time for a fault.
 const WINDOW_MIN: Duration = Duration::from_millis(10);
-/// The maximum number of times at which the clock is started for a CronJob. Each takes a run without
-/// faults, and its share of the seeds.
+/// The maximum number of times at which the clock is started for a CronJob. Each takes a run
+/// without faults, and its share of the seeds.
 const CLOCK_STARTS_MAX: usize = 16;
 
 /// Runs a simulation. `observer` is called on this thread, about ten times a second.
@@ -75,7 +75,8 @@ impl Baseline {
     }
 }
 
-/// The seeds take turns with the baselines. The choice depends only on the seed, so that it replays.
+/// The seeds take turns with the baselines. The choice depends only on the seed, so that it
+/// replays.
 fn task_of(baselines: &[Baseline], seed: u64, plan: Option<Plan>) -> Task {
     let baseline = &baselines[(seed % baselines.len() as u64) as usize];
     Task {

@@ -217,9 +217,9 @@ impl Simulation {
     /// # Errors
     ///
     /// Returns [`SimulationError::Bug`] for the lowest seed that fails, and
-    /// [`SimulationError::Untested`] if none does, but something was left out. The other errors mean
-    /// that there is no result: an option or the manifest is invalid, an image is missing, the pods
-    /// do not start even without faults, or no fault could happen.
+    /// [`SimulationError::Untested`] if none does, but something was left out. The other errors
+    /// mean that there is no result: an option or the manifest is invalid, an image is missing, the
+    /// pods do not start even without faults, or no fault could happen.
     pub fn run(self) -> Result<Summary, SimulationError> {
         self.run_with(|_| ControlFlow::Continue(()))
     }

@@ -283,8 +283,8 @@ impl Search {
         self
     }
 
-    /// Lets the search pass although it has not tested the entry of [`SearchSummary::untested`] with
-    /// this name, such as `skipped-runs`. The name `all` accepts every entry.
+    /// Lets the search pass although it has not tested the entry of [`SearchSummary::untested`]
+    /// with this name, such as `skipped-runs`. The name `all` accepts every entry.
     pub fn accept_untested(mut self, name: impl Into<String>) -> Self {
         self.inner.untested.accept(name);
         self
@@ -295,7 +295,8 @@ impl Search {
     ///
     /// # Errors
     ///
-    /// Returns a report if a bug is found, or if something was [not tested](SearchFailure::summary).
+    /// Returns a report if a bug is found, or if something was [not
+    /// tested](SearchFailure::summary).
     ///
     /// Also fails if the cluster or a manifest is invalid, or if the search would test nothing: the
     /// server refuses all of the controller's watches or writes, the controller changes no object
