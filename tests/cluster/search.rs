@@ -20,9 +20,12 @@ use serde_json::{Value, json};
 
 mod noise;
 mod planted;
+mod verdicts;
 
 const INPUT: &str =
     "{apiVersion: v1, kind: ConfigMap, metadata: {name: a, labels: {input: 'yes'}}}";
+const SECOND_INPUT: &str =
+    "{apiVersion: v1, kind: ConfigMap, metadata: {name: b, labels: {input: 'yes'}}}";
 
 /// Returns a one-step search for a controller of labeled ConfigMaps that retries failed reconciles.
 fn search<F>(
@@ -349,6 +352,7 @@ fn a_step_that_needs_the_work_of_a_held_controller_is_not_reported() {
     assert_eq!(
         reads
             .filter(|fault| fault.effect() == Effect::Lag)
+            .accept_untested("inconclusive-runs")
             .run()
             .unwrap()
             .void,
@@ -447,7 +451,8 @@ fn a_search_that_could_prove_nothing_is_refused() {
 
 #[test]
 fn a_limit_on_the_runs_is_reported_and_must_leave_room_for_one() {
-    let summary = search(ownerless_key).max_runs(1).run().unwrap();
+    let limited = search(ownerless_key).max_runs(1).accept_untested("all");
+    let summary = limited.run().unwrap();
     assert_eq!(summary.runs, 1);
     assert!(summary.to_string().contains("left out"), "{summary}");
     let refusal = search(ownerless_key).max_runs(0).run().unwrap_err();

@@ -309,7 +309,10 @@ fn a_marked_situation_must_occur_under_some_seed() {
         "seeds 7 to 8 pass, with 0 faults\n  a restart: 2 times under 2 seeds"
     );
     let error = error(simulation(false).seeds(2));
-    assert!(error.ends_with("\n  a restart: never"), "{error}");
+    let entry = "\nNot tested:\n  situation/a restart: it never occurred";
+    assert!(error.contains(entry), "{error}");
+    let accepting = simulation(false).accept_untested("situation/a restart");
+    accepting.seeds(2).run().unwrap();
     simulation(false).seed(1).run().unwrap();
 }
 
@@ -319,6 +322,14 @@ fn a_time_budget_ends_the_seeds_but_lets_the_first_run() {
     let summary = simulation.time_budget(Duration::ZERO).run().unwrap();
     assert_eq!(summary.progress().passed_seeds, 1);
     assert_eq!(summary.last_seed(), 7);
+}
+
+#[test]
+fn the_requested_seeds_that_a_time_budget_leaves_out_are_not_tested() {
+    let simulation = with_job("passes").faults([]).seeds(1_000);
+    let error = error(simulation.time_budget(Duration::ZERO));
+    let entry = "skipped-runs: the time budget was used up after 1 of 1000 seeds";
+    assert!(error.contains(entry), "{error}");
 }
 
 #[test]

@@ -19,10 +19,10 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{INPUT, apply_key, create, ownerless_key, patch, reconciler, search, without_steps};
+use super::{
+    INPUT, SECOND_INPUT, apply_key, create, ownerless_key, patch, reconciler, search, without_steps,
+};
 
-const SECOND_INPUT: &str =
-    "{apiVersion: v1, kind: ConfigMap, metadata: {name: b, labels: {input: 'yes'}}}";
 const SETTINGS: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}}";
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -477,6 +477,7 @@ fn a_replica_that_has_lost_its_lease_keeps_working() {
         .replicas(2)
         .filter(|fault| fault.effect() == Effect::ApiOutage)
         .max_runs(1)
+        .accept_untested("all")
         .run()
         .unwrap();
 }
@@ -498,6 +499,7 @@ fn no_other_fault_finds_these_bugs() {
         (draws_a_password_at_each_start(), Effect::Restart),
     ];
     for (search, effect) in searches {
+        let search = search.accept_untested("inconclusive-runs");
         let result = search.filter(move |fault| fault.effect() != effect).run();
         assert!(result.is_ok(), "without {effect:?}: {result:?}");
     }
@@ -512,5 +514,6 @@ fn no_other_fault_finds_these_bugs() {
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn two_replicas_with_a_correct_election_survive_every_fault() {
     let search = elects_a_leader(WithoutLease::Exits).replicas(2);
+    let search = search.accept_untested("inconclusive-runs");
     search.threads(0).run().unwrap();
 }

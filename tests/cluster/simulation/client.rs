@@ -7,7 +7,7 @@ use axum::Router;
 use axum::routing::{get, post};
 use futures_util::future::try_join_all;
 use http::StatusCode;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::*;
 
@@ -70,6 +70,40 @@ fn a_lost_response_reveals_a_double_charge_whose_report_has_both_requests_and_re
 
     assert!(!report.contains("warning"), "{report}");
     assert_eq!(finding(simulation().seed(found.seed())).to_string(), report);
+}
+
+/// Puts the number of the attempt into each request, so that a retry has another body.
+async fn charge_with_numbered_attempts(cluster: &Cluster) -> CheckResult {
+    let client = cluster.retrying_client();
+    let single_attempts = cluster.http_client();
+    for order in 0..10 {
+        for attempt in 1.. {
+            let body = format!("order {order} attempt {attempt}");
+            let sent = single_attempts.fetch(http::Request::post(URL).body(body)?);
+            if matches!(timeout(Duration::from_secs(3), sent).await, Ok(Ok(_))) {
+                break;
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+    // These push the charges out of the end of the timeline.
+    for _ in 0..10 {
+        client.get(URL).await?;
+    }
+    assert_eq!(client.get(URL).await?.body(), "10");
+    Ok(())
+}
+
+#[test]
+fn the_report_has_a_repeated_request_whose_body_has_changed() {
+    let simulation = simulation().faults([FaultKind::Reset]);
+    let found = finding(simulation.check_during("charges", charge_with_numbered_attempts));
+    let report = found.to_string();
+    let is_repeated = |order: u32| {
+        let request = format!("POST /charges \"order {order} attempt ");
+        report.matches(&request).count() > 1
+    };
+    assert!((0..10).any(is_repeated), "{report}");
 }
 
 #[test]

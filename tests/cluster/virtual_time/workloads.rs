@@ -1,6 +1,6 @@
 //! A `Simulation` reaches the pods that don't run at time zero.
 
-use coracle::simulation::{Detail, FaultKind, Simulation};
+use coracle::simulation::{Detail, FaultKind, Simulation, SimulationError};
 
 use super::machine_faults::guest;
 use super::*;
@@ -74,6 +74,31 @@ fn the_seeds_crash_the_short_lived_pods_of_a_cron_job() {
         simulation.faults([FaultKind::Crash]),
         "smallest plan: crash cronjob/batch at",
     );
+}
+
+#[test]
+fn the_seeds_crash_a_cron_job_that_is_only_due_at_night() {
+    let mut nightly = cron_job();
+    nightly["spec"]["schedule"] = "30 3 * * *".into();
+    let simulation = simulation(&[nightly]).duration(Duration::from_secs(20));
+    check_fails(
+        simulation.faults([FaultKind::Crash]),
+        "smallest plan: crash cronjob/batch at",
+    );
+}
+
+#[test]
+fn a_cron_job_that_no_clock_makes_due_is_not_tested() {
+    let mut hourly = cron_job();
+    // This counts from the CronJob's creation.
+    hourly["spec"]["schedule"] = "@every 1h".into();
+    let simulation = simulation(&[server("sleeps"), hourly]).faults([]);
+    match simulation.seed(1).run() {
+        Err(SimulationError::Untested(summary)) => {
+            assert_eq!(summary.untested().names(), ["cronjob/batch"], "{summary}");
+        }
+        other => panic!("another verdict: {other:?}"),
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@ use crate::tests;
 
 tests! {
     a_search_finds_the_bug_of_a_program_and_the_replay_passes_after_the_fix: [Program("python3"), Busy],
+    a_search_that_a_limit_cuts_short_exits_with_2_until_that_is_accepted: [Program("python3"), Busy],
     an_interrupted_search_leaves_no_process_and_no_file: [Program("python3")],
     a_program_that_cannot_start_fails_the_search_with_its_output: [],
     a_program_that_starts_too_slowly_fails_the_search_with_the_option_to_raise: [],
@@ -105,6 +106,25 @@ fn a_search_finds_the_bug_of_a_program_and_the_replay_passes_after_the_fix() {
     let replay = replay.trim_end().replace('\'', "");
     let fixed = finish(coracle(&user, &format!("{replay} --fixed"))).ok();
     assert!(fixed.starts_with("no bug in 1 runs"), "{fixed}");
+}
+
+fn a_search_that_a_limit_cuts_short_exits_with_2_until_that_is_accepted() {
+    let user = project();
+    let search = |options: &str| {
+        let command = SEARCH.replacen("search", &format!("search {options}"), 1);
+        let arguments = format!("{command} {} databases.py --fixed", python());
+        finish(coracle(&user, &arguments))
+    };
+    let limit = "--only crash --max-runs 1";
+    let limited = search(limit);
+    assert_eq!(limited.code, Some(2), "{limited:?}");
+    let entry = "Not tested:\n  skipped-runs: ";
+    assert!(limited.stdout.contains(entry), "{limited:?}");
+
+    let advice = "--accept-untested skipped-runs";
+    assert!(limited.stderr.contains(advice), "{limited:?}");
+    let summary = search(&format!("{limit} {advice}")).ok();
+    assert!(summary.contains("skipped-runs (accepted)"), "{summary}");
 }
 
 fn an_interrupted_search_leaves_no_process_and_no_file() {

@@ -11,6 +11,7 @@ tests! {
     a_check_that_fails_exits_with_1_and_its_replay_prints_the_same_report: [],
     a_crash_fails_a_seed_whose_job_passes_unless_crashes_are_allowed: [],
     a_simulation_that_cannot_run_exits_with_2_and_reports_no_bug: [],
+    a_cron_job_that_never_runs_exits_with_2_until_it_is_accepted: [],
     an_interrupt_ends_a_simulation_with_130: [],
 }
 
@@ -60,7 +61,9 @@ fn run(user: &User, line: &str) -> CommandOutput {
 
 fn seeds_that_pass_exit_with_0_and_a_plan_replays_to_the_same_bytes() {
     let user = application();
-    let output = run(&user, &format!("{SIMULATE} --check crash --seeds 3"));
+    // So few seeds may spare the database.
+    let options = "--check crash --seeds 3 --accept-untested all";
+    let output = run(&user, &format!("{SIMULATE} {options}"));
     assert!(
         output.stderr.contains("virtual seconds per CPU second"),
         "{output:?}"
@@ -154,6 +157,35 @@ fn a_simulation_that_cannot_run_exits_with_2_and_reports_no_bug() {
         assert!(output.stderr.contains(explanation), "{output:?}");
         assert_eq!(output.stdout, "", "{output:?}");
     }
+}
+
+fn a_cron_job_that_never_runs_exits_with_2_until_it_is_accepted() {
+    const SUSPENDED: &str = "
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: report}
+spec:
+  schedule: 0 3 * * *
+  suspend: true
+  jobTemplate:
+    spec:
+      template:
+        spec:
+          restartPolicy: Never
+          containers: [{name: main, image: verify}]
+";
+    let user = application();
+    user.write("report.yaml", SUSPENDED);
+    let line = format!("{SIMULATE} -f report.yaml --nodes 1 --seed 0");
+    let output = run(&user, &line);
+    assert_eq!(output.code, Some(2), "{output:?}");
+    let entry = "Not tested:\n  cronjob/report: it never ran";
+    assert!(output.stdout.contains(entry), "{output:?}");
+
+    let advice = "--accept-untested cronjob/report";
+    assert!(output.stderr.contains(advice), "{output:?}");
+    let summary = run(&user, &format!("{line} {advice}")).ok();
+    assert!(summary.contains("cronjob/report (accepted)"), "{summary}");
 }
 
 fn an_interrupt_ends_a_simulation_with_130() {
