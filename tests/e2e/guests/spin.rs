@@ -23,6 +23,7 @@ tests! {
     a_redis_trigger_runs_the_commands_of_both_versions_on_the_hosts_that_it_may_reach:
         [Python("componentize_py"), Python("spin_sdk"), Program("redis-server")],
     an_older_redis_handler_is_called_unless_the_pod_does_not_allow_its_server: [Program("redis-server")],
+    a_redis_handler_that_hangs_is_terminated_and_the_next_message_is_handled: [Program("redis-server")],
     releases_of_the_file_server_and_the_redirect_are_served_without_a_download: [],
     a_directory_is_served_and_an_edit_gives_its_image_another_digest: [],
     a_source_on_a_server_is_checked_against_its_digest_and_downloaded_once: [WasmTargets],
@@ -344,13 +345,16 @@ variables.redis = "{{ redis }}"
 allowed_outbound_hosts = ["rediss://redis:6380"]
 "#;
 
-/// A handler with the export of the older SDKs. It always returns an error.
+/// A handler with the export of the older SDKs. It never returns for a message of four bytes, such
+/// as `hang`, and returns an error for any other.
 const FAILING_HANDLER: &str = r#"(component
     (core module $m
         (memory (export "memory") 1)
         (data (i32.const 0) "\01\01")
         (func (export "realloc") (param i32 i32 i32 i32) (result i32) i32.const 16)
-        (func (export "handle") (param i32 i32) (result i32) i32.const 0))
+        (func (export "handle") (param $message i32) (param $length i32) (result i32)
+            (loop $forever (br_if $forever (i32.eq (local.get $length) (i32.const 4))))
+            i32.const 0))
     (core instance $i (instantiate $m))
     (type $inner (enum "success" "error"))
     (export $error "error" (type $inner))
@@ -449,6 +453,27 @@ fn an_older_redis_handler_is_called_unless_the_pod_does_not_allow_its_server() {
     });
     redis.resume();
     publish_order(&redis, "two");
+    let pod = cluster.get("/api/v1/namespaces/default/pods/orders");
+    assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 0);
+}
+
+fn a_redis_handler_that_hangs_is_terminated_and_the_next_message_is_handled() {
+    let redis = Redis::start();
+    let program = wat::parse_str(FAILING_HANDLER).expect("the handler is valid");
+    let cluster = with_redis_handler(&redis, &program);
+    let deadline = json!({"coracle.dev/handler-timeout": "1s"});
+    cluster.apply(&orders_pod("orders", &deadline));
+    let until_logged = |text: &str| {
+        eventually(&format!("the log says that {text}"), || {
+            let log = cluster.logs("orders");
+            log.contains(text).then_some(()).ok_or(log)
+        });
+    };
+
+    publish_order(&redis, "hang");
+    publish_order(&redis, "one");
+    until_logged("the handler made no progress for 1s");
+    until_logged("the Redis handler returned an error");
     let pod = cluster.get("/api/v1/namespaces/default/pods/orders");
     assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 0);
 }
