@@ -14,9 +14,9 @@
 //!
 //! The part volumes-growth needs 25 GiB of disk space, and runs only when it is named.
 //!
-//! The parts backup, wasm-http, wasm-ingress, members-writes and volumes (or volumes-idle,
-//! volumes-files, volumes-costs, volumes-commits) measure a given binary, and run only when they
-//! are named.
+//! The parts backup, wasm-http, wasm-pages, wasm-ingress, members-writes and volumes (or
+//! volumes-idle, volumes-files, volumes-costs, volumes-commits) measure a given binary, and run
+//! only when they are named.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. The parts compare, compare-guests and dev measure two given
@@ -131,7 +131,7 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         }
         let of_wasm = |part: &str| match part {
             // These measure a given binary, so they run only if they are named.
-            "wasm-http" | "wasm-ingress" => is_named(part),
+            "wasm-http" | "wasm-pages" | "wasm-ingress" => is_named(part),
             _ => wanted("wasm") || wanted(part),
         };
         if wasm::PARTS.into_iter().any(of_wasm) {

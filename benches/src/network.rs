@@ -273,6 +273,20 @@ async fn open(address: SocketAddr) -> anyhow::Result<Sender> {
     Ok(sender)
 }
 
+/// The path of a request, and the body that its response must have.
+#[derive(Clone, Copy)]
+pub(crate) struct Exchange {
+    pub(crate) path: &'static str,
+    pub(crate) body: &'static [u8],
+}
+
+impl Exchange {
+    pub(crate) const HELLO: Self = Self {
+        path: "/",
+        body: b"hello",
+    };
+}
+
 /// Sends requests over concurrent connections, each kept alive or opened for every request.
 pub(crate) async fn requests_to(
     address: SocketAddr,
@@ -280,12 +294,12 @@ pub(crate) async fn requests_to(
     requests: usize,
     keeps: bool,
 ) -> anyhow::Result<Measured> {
-    requests_for(b"hello", address, connections, requests, keeps).await
+    requests_for(Exchange::HELLO, address, connections, requests, keeps).await
 }
 
-/// Like [`requests_to`], for a server that responds with `body`.
+/// Like [`requests_to`], for another path or response.
 pub(crate) async fn requests_for(
-    body: &'static [u8],
+    exchange: Exchange,
     address: SocketAddr,
     connections: usize,
     requests: usize,
@@ -311,7 +325,7 @@ pub(crate) async fn requests_for(
                         None => own.insert(open(address).await?),
                     };
                     sender.ready().await?;
-                    let request = http::Request::get("/")
+                    let request = http::Request::get(exchange.path)
                         .header("host", "bench")
                         .body(Empty::new())?;
                     let response = sender
@@ -321,7 +335,7 @@ pub(crate) async fn requests_for(
                         .collect()
                         .await?
                         .to_bytes();
-                    ensure!(&response[..] == body, "unexpected response");
+                    ensure!(&response[..] == exchange.body, "unexpected response");
                     times.push(began.elapsed());
                 }
                 anyhow::Ok(times)

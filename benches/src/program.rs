@@ -212,14 +212,36 @@ impl Node {
         process_cpu(self.pid())
     }
 
-    /// Waits until the process has used no CPU tick for half a second.
+    /// Returns the CPU time of the process, and then that of each of its children.
+    fn cpu_with_children(&self) -> anyhow::Result<Vec<Duration>> {
+        let pid = self.pid().to_string();
+        // The exit code is ignored, because pgrep fails if there are no children.
+        let children = Command::new("pgrep").args(["-P", &pid]).output();
+        let children = String::from_utf8(children.context("cannot run pgrep")?.stdout)?;
+        let mut times = vec![self.cpu()?];
+        for child in children.lines() {
+            // A child may have exited since it was listed.
+            times.push(process_cpu(child.parse()?).unwrap_or_default());
+        }
+        Ok(times)
+    }
+
+    /// Waits until neither the process nor a child has used a CPU tick for half a second. The
+    /// children count because large images are compiled in them.
     pub(crate) async fn until_idle(&self) -> anyhow::Result<()> {
-        until("the node is idle", async || {
-            let before = self.cpu().ok()?;
+        let is_idle = async || {
+            let before = self.cpu_with_children()?;
             sleep(Duration::from_millis(500)).await;
-            (self.cpu().ok()? == before).then_some(())
-        })
-        .await
+            anyhow::Ok(self.cpu_with_children()? == before)
+        };
+        let started = Instant::now();
+        while !is_idle().await? {
+            ensure!(
+                started.elapsed() < TIMEOUT,
+                "timed out waiting until the node is idle"
+            );
+        }
+        Ok(())
     }
 
     /// Returns a command that runs the binary as a client of this cluster.

@@ -16,6 +16,7 @@ mod from_zero;
 mod hostile;
 mod ingress;
 mod nginx;
+mod pages;
 mod port;
 mod routes;
 pub(crate) mod serving;
@@ -27,10 +28,11 @@ pub(crate) use port::ENDS;
 pub use serving::{ARGUMENT, main};
 
 /// The parts of this bench; `wasm` selects all that need no `CORACLE_BENCH_PROGRAM`.
-pub const PARTS: [&str; 10] = [
+pub const PARTS: [&str; 11] = [
     "wasm-start",
     "wasm-short",
     "wasm-http",
+    "wasm-pages",
     "wasm-ingress",
     "wasm-files",
     "wasm-hostile",
@@ -89,6 +91,10 @@ pub async fn measure(
         if wanted("wasm-density") {
             in_time("wasm-density", density::measure(report, &guests)).await?;
         }
+    }
+    if wanted("wasm-pages") {
+        let guests = tokio::task::block_in_place(|| pages::build(target))?;
+        in_time("wasm-pages", pages::measure(report, &guests)).await?;
     }
     if wanted("wasm-files") {
         in_time("wasm-files", files::measure(report)).await?;

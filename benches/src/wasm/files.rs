@@ -6,11 +6,15 @@ use std::time::Duration;
 use super::nginx::Nginx;
 use super::serving::{NODE_PORTS, at, serve, until_answered_with};
 use crate::members::{Extras, Member, WasmNode, free_address};
-use crate::network::requests_for;
+use crate::network::{Exchange, requests_for};
 use crate::{Report, Target};
 
 const IMAGE: &str = "example.com/site:1";
 static PAGE: [u8; 10 << 10] = [b'x'; 10 << 10];
+const FILE: Exchange = Exchange {
+    path: "/",
+    body: &PAGE,
+};
 const CONNECTIONS: usize = 32;
 const REQUESTS: usize = 10_000;
 /// The servers alternate for this many rounds, so that other load affects them alike.
@@ -48,17 +52,17 @@ pub(super) async fn measure(report: &mut Report) -> anyhow::Result<()> {
     );
     let nginx = Nginx::start(directory.path(), &server)?;
     for address in [ours, theirs] {
-        until_answered_with(&PAGE, address).await?;
-        requests_for(&PAGE, address, CONNECTIONS, REQUESTS, true).await?;
+        until_answered_with(FILE, address).await?;
+        requests_for(FILE, address, CONNECTIONS, REQUESTS, true).await?;
     }
     let mut our_cpu = Duration::ZERO;
     let mut their_cpu = Duration::ZERO;
     for _ in 0..ROUNDS {
         let before = member.cpu()?;
-        requests_for(&PAGE, ours, CONNECTIONS, REQUESTS, true).await?;
+        requests_for(FILE, ours, CONNECTIONS, REQUESTS, true).await?;
         our_cpu += member.cpu()?.saturating_sub(before);
         let before = nginx.cpu()?;
-        requests_for(&PAGE, theirs, CONNECTIONS, REQUESTS, true).await?;
+        requests_for(FILE, theirs, CONNECTIONS, REQUESTS, true).await?;
         their_cpu += nginx.cpu()?.saturating_sub(before);
     }
     for (server, used) in [("Coracle", our_cpu), ("nginx", their_cpu)] {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use crate::load::Measured;
-use crate::network::{middle, requests_to};
+use crate::network::{Exchange, middle, requests_for};
 use crate::report::process_cpu;
 use crate::{Report, Target};
 
@@ -20,6 +20,8 @@ pub(super) struct Route {
     pub(super) what: String,
     pub(super) address: SocketAddr,
     pub(super) connections: usize,
+    pub(super) exchange: Exchange,
+    pub(super) requests_per_round: usize,
     /// The processes that a request passes through.
     pids: Vec<u32>,
     used: Duration,
@@ -32,6 +34,8 @@ impl Route {
             what: what.to_owned(),
             address,
             connections: CONNECTIONS,
+            exchange: Exchange::HELLO,
+            requests_per_round: REQUESTS_PER_ROUND,
             pids: pids.to_vec(),
             used: Duration::ZERO,
             rounds: Vec::new(),
@@ -44,7 +48,14 @@ impl Route {
     }
 
     pub(super) async fn send_requests(&self) -> anyhow::Result<Measured> {
-        let sent = requests_to(self.address, self.connections, REQUESTS_PER_ROUND, true).await;
+        let sent = requests_for(
+            self.exchange,
+            self.address,
+            self.connections,
+            self.requests_per_round,
+            true,
+        )
+        .await;
         sent.with_context(|| self.what.clone())
     }
 
@@ -65,7 +76,7 @@ pub(super) async fn alternate(report: &mut Report, routes: &mut [Route]) -> anyh
     }
     for route in routes {
         let what = format!("CPU time per request: {}", route.what);
-        let micros = route.used.as_secs_f64() * 1e6 / (ROUNDS * REQUESTS_PER_ROUND) as f64;
+        let micros = route.used.as_secs_f64() * 1e6 / (ROUNDS * route.requests_per_round) as f64;
         report.figure(&what, micros, "us", Target::None);
         let median = middle(std::mem::take(&mut route.rounds));
         report.figure("  requests", median.rate, "/s", Target::None);

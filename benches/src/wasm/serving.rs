@@ -16,7 +16,7 @@ use super::Guests;
 use super::routes::{Route, alternate};
 use crate::load::Api;
 use crate::members::free_address;
-use crate::network::{own_address, requests_for};
+use crate::network::{Exchange, own_address, requests_for};
 use crate::program::{self, Node};
 use crate::{Report, Target};
 
@@ -48,13 +48,13 @@ pub fn main() -> anyhow::Result<()> {
 }
 
 /// A server in a process of its own.
-struct Server {
+pub(super) struct Server {
     child: Child,
     address: SocketAddr,
 }
 
 impl Server {
-    fn route(&self, what: &str) -> Route {
+    pub(super) fn route(&self, what: &str) -> Route {
         Route::new(what, self.address, &[self.child.id()])
     }
 
@@ -74,11 +74,11 @@ impl Server {
         Ok(Self { child, address })
     }
 
-    /// Starts `wasmtime serve` with its default settings. Programs that link Rust's standard
-    /// library need all of WASI.
+    /// Starts `wasmtime serve` with these options. Programs that link Rust's standard library need
+    /// all of WASI.
     ///
     /// It runs at normal priority, as a node's guests do while they serve requests.
-    fn wasmtime(module: &Path) -> anyhow::Result<Self> {
+    pub(super) fn wasmtime(module: &Path, options: &[&str]) -> anyhow::Result<Self> {
         const MISSING: &str = "cannot start wasmtime; run `cargo install wasmtime-cli`";
         Command::new("wasmtime")
             .arg("--version")
@@ -88,6 +88,7 @@ impl Server {
         let address = SocketAddr::new(own_address()?, free_address()?.port());
         let child = Command::new("wasmtime")
             .args(["serve", "-Scli", "--addr", &address.to_string()])
+            .args(options)
             .arg(module)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -113,7 +114,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let services = [(2, &guests.hello2, 2.3), (3, &guests.hello3, 1.6)];
     for ((version, module, ratio_min), port) in services.into_iter().zip(NODE_PORTS) {
         serve_module(&node, &format!("hello{version}"), module, port).await?;
-        let wasmtime = Server::wasmtime(module)?;
+        let wasmtime = Server::wasmtime(module, &[])?;
         let what = format!("a service of WASI 0.{version}");
         // A single connection shows the cost of waking threads, which many connections hide.
         let mut single = Route::new(&format!("{what}, one at a time"), at(port), &[node.pid()]);
@@ -141,7 +142,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
 /// Uses each route, and waits until the node has optimized its guests' code.
 pub(super) async fn warm_up(node: &Node, routes: &[Route]) -> anyhow::Result<()> {
     for route in routes {
-        let answered = until_answered(route.address).await;
+        let answered = until_answered_with(route.exchange, route.address).await;
         answered.with_context(|| route.what.clone())?;
         route.send_requests().await?;
     }
@@ -167,11 +168,14 @@ pub(crate) fn at(port: u16) -> SocketAddr {
 
 /// Creates an HTTP pod and its Service.
 pub(super) async fn serve(api: &Api, name: &str, image: &str, port: u16) -> anyhow::Result<()> {
-    let pod = json!({
+    serve_pod(api, &http_pod(name, image), port).await
+}
+
+pub(super) fn http_pod(name: &str, image: &str) -> Value {
+    json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
         "spec": {"containers": [{"name": "main", "image": image, "ports": [{"containerPort": 8080}]}]},
-    });
-    serve_pod(api, &pod, port).await
+    })
 }
 
 /// Creates a pod whose label `app` is its name, and its Service.
@@ -191,17 +195,18 @@ pub(crate) async fn serve_pod(api: &Api, pod: &Value, port: u16) -> anyhow::Resu
 /// Waits for the first response. Earlier errors, such as those during compilation, are reported
 /// only if no response arrives.
 pub(crate) async fn until_answered(address: SocketAddr) -> anyhow::Result<()> {
-    until_answered_with(b"hello", address).await
+    until_answered_with(Exchange::HELLO, address).await
 }
 
-/// Like [`until_answered`], for a server that responds with `body`.
+/// Like [`until_answered`], for another path or response.
 pub(super) async fn until_answered_with(
-    body: &'static [u8],
+    exchange: Exchange,
     address: SocketAddr,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let asked = tokio::time::timeout(TIMEOUT, requests_for(body, address, 1, 1, false)).await;
+        let asked =
+            tokio::time::timeout(TIMEOUT, requests_for(exchange, address, 1, 1, false)).await;
         match asked {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) if Instant::now() > deadline => return Err(error),
