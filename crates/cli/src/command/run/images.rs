@@ -34,7 +34,7 @@ enum Contents {
     Wasm(Bytes),
     /// A Spin application, which is also how static files are served.
     Application(Bytes),
-    Container(LocalImage),
+    Container(Box<LocalImage>),
 }
 
 impl Program {

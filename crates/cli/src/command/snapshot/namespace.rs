@@ -38,7 +38,7 @@ pub(super) async fn restore(
         prepared => prepared?,
     };
     let conflicts = restore.conflicts().iter().map(String::as_str);
-    let conflicts = Vec::from_iter(conflicts).join("\n  ");
+    let conflicts = conflicts.collect::<Vec<_>>().join("\n  ");
     if !conflicts.is_empty() {
         if existing == Some(Existing::Replace) {
             let request = SnapshotRequest {
