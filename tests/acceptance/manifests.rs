@@ -433,7 +433,7 @@ async fn a_conflict_is_refused_unless_it_is_forced_and_the_error_keeps_the_statu
         .await
         .unwrap();
     let error = cluster
-        .apply_with(map("a", "2"), &ApplyOptions::new())
+        .apply_with(map("a", "2"), &ApplyOptions::new().force(false))
         .await
         .unwrap_err();
     assert!(error.status().unwrap().is(Reason::Conflict), "{error}");

@@ -15,6 +15,7 @@ mod damage;
 mod failover;
 mod faults;
 mod half_open;
+mod host;
 mod images;
 mod internals;
 mod key_values;

@@ -16,8 +16,8 @@ const WAIT_MAX: Duration = Duration::from_hours(1);
 
 /// Options for `Cluster::apply_with` and `Cluster::delete_with`.
 ///
-/// By default, a call writes as the field manager `coracle`, and does not force conflicts, prune or
-/// wait.
+/// The default options give the behavior of `Cluster::apply` and `Cluster::delete`. A call writes
+/// as the field manager `coracle`, an apply forces conflicts, and nothing is pruned or waited for.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -32,7 +32,8 @@ const WAIT_MAX: Duration = Duration::from_hours(1);
 pub struct ApplyOptions {
     pub(crate) namespace: Option<String>,
     pub(crate) field_manager: Option<String>,
-    pub(crate) force: bool,
+    /// `None` leaves the choice to the caller: the library forces, and the route does not.
+    force: Option<bool>,
     pub(crate) replace: bool,
     pub(crate) dry_run: bool,
     pub(crate) wait: Option<Duration>,
@@ -91,12 +92,24 @@ impl ApplyOptions {
         self
     }
 
-    /// Sets whether to take over fields that another manager has set to different values.
-    /// Otherwise, such an object is rejected with a 409.
+    /// Sets whether to take over fields that another manager has set to different values, as
+    /// `Cluster::apply_with` does by default. Otherwise, such an object is rejected with a 409.
     #[must_use]
     pub fn force(mut self, force: bool) -> Self {
-        self.force = force;
+        self.force = Some(force);
         self
+    }
+
+    /// Forces conflicts unless [`Self::force`] has decided otherwise.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn forcing_by_default(mut self) -> Self {
+        self.force.get_or_insert(true);
+        self
+    }
+
+    pub(crate) fn forces(&self) -> bool {
+        self.force == Some(true)
     }
 
     /// Sets whether to delete a Job and create it again if the manifest changes a field that cannot
@@ -171,7 +184,7 @@ impl ApplyOptions {
         if self.dry_run && self.wait.is_some() {
             return Err(OptionsError::WaitWithDryRun);
         }
-        if is_delete && (self.force || self.field_manager.is_some()) {
+        if is_delete && (self.forces() || self.field_manager.is_some()) {
             return Err(OptionsError::FieldManagerWithDelete);
         }
         if is_delete && self.replace {
@@ -228,7 +241,7 @@ impl ApplyOptions {
         ApplyParameters {
             namespace: self.namespace.clone(),
             field_manager: self.field_manager.clone(),
-            force: Some(self.force.to_string()),
+            force: Some(self.forces().to_string()),
             replace: self.replace.then(|| "true".to_owned()),
             dry_run: Some(self.dry_run.to_string()),
             prune: self.apply_set.as_ref().map(|_| "true".to_owned()),

@@ -305,7 +305,7 @@ impl<'a> Pass<'a> {
             .unwrap_or(DEFAULT_MANAGER);
         let mut query = vec![
             format!("fieldManager={}", percent::encode(manager, "-._")),
-            format!("force={}", self.options.force),
+            format!("force={}", self.options.forces()),
             "fieldValidation=Strict".to_owned(),
             self.query(),
         ];

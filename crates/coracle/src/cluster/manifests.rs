@@ -20,7 +20,7 @@ impl Cluster {
     /// string, a file, a directory or a typed object (see [`IntoManifest`]).
     ///
     /// **This forces conflicts:** the field manager `coracle` takes over fields that other managers
-    /// have set. Use [`Self::apply_with`] to fail on conflicts instead.
+    /// have set. To fail on conflicts instead, turn off [`ApplyOptions::force`].
     ///
     /// Namespaces and CRDs are applied first, and a dry run checks all objects before the first
     /// write. Objects without a namespace go into `default`.
@@ -62,13 +62,13 @@ impl Cluster {
     /// Returns [`ErrorKind::Invalid`] if the manifest is unreadable or empty, and
     /// [`ErrorKind::Api`] if an object is rejected. The error carries the [`Error::status`] and
     /// [`Error::location`] of the first rejection, and its last line says whether other objects
-    /// were written.
+    /// were written. Returns [`ErrorKind::Stopped`] if the cluster has stopped.
     pub async fn apply<M>(&self, manifest: impl IntoManifest<M>) -> ClusterResult<Vec<Applied>> {
-        self.apply_with(manifest, &ApplyOptions::new().force(true))
-            .await
+        self.apply_with(manifest, &ApplyOptions::new()).await
     }
 
-    /// Applies a manifest with options. Conflicts are only forced with [`ApplyOptions::force`].
+    /// Applies a manifest with options. Like [`Self::apply`], it forces conflicts unless you turn
+    /// off [`ApplyOptions::force`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -104,7 +104,8 @@ impl Cluster {
         manifest: impl IntoManifest<M>,
         options: &ApplyOptions,
     ) -> ClusterResult<Vec<Applied>> {
-        self.run(Verb::Apply, manifest.into_manifest()?, options)
+        let options = options.clone().forcing_by_default();
+        self.run(Verb::Apply, manifest.into_manifest()?, &options)
             .await
     }
 
@@ -164,6 +165,7 @@ impl Cluster {
         manifest: Manifest,
         options: &ApplyOptions,
     ) -> ClusterResult<Vec<Applied>> {
+        self.check_is_running()?;
         let run = Run {
             caller: &self.caller(),
             verb,
@@ -174,6 +176,11 @@ impl Cluster {
             .await
             .map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?
             .into_result()
+            // A server that stops midway rejects the remaining objects, through no fault of theirs.
+            .map_err(|error| match self.check_is_running() {
+                Ok(()) => error,
+                Err(stopped) => stopped.because(error),
+            })
     }
 
     /// Waits until an object meets a [`Condition`]. Write the object as `deployment/web`, or with a

@@ -37,12 +37,22 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const NAME: &str = "coracle";
 
 /// The options of a joining machine.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct JoinOptions {
     /// `HOST:PORT` of any member.
     pub address: String,
     pub token: String,
     pub worker: bool,
+}
+
+/// Omits the token, because a host may log its builder.
+impl std::fmt::Debug for JoinOptions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JoinOptions")
+            .field("address", &self.address)
+            .field("worker", &self.worker)
+            .finish_non_exhaustive()
+    }
 }
 
 impl JoinOptions {
