@@ -18,6 +18,16 @@ fn notes(text: &str) -> Value {
     })
 }
 
+fn job(container: Value) -> Value {
+    json!({
+        "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "task"},
+        "spec": {
+            "backoffLimit": 0,
+            "template": {"spec": {"restartPolicy": "Never", "containers": [container]}},
+        },
+    })
+}
+
 fn get(target: &str) -> http::Request<String> {
     http::Request::get(target).body(String::new()).unwrap()
 }
@@ -83,4 +93,27 @@ fn a_builder_does_not_print_its_join_token() {
     let printed = format!("{builder:?}");
     assert!(printed.contains("first:6443"), "{printed}");
     assert!(!printed.contains("very-secret"), "{printed}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_log_of_a_new_job_is_followed_from_its_first_line_to_its_end() {
+    let builder = builder().function("task", async |context| {
+        context.log("first");
+        tokio::time::sleep(MINUTE).await;
+        context.log("last");
+    });
+    let cluster = builder.start().await.unwrap();
+    let mut manifest = job(json!({"name": "main", "image": "task"}));
+    // A suspended Job certainly has no pod when the host begins to follow it.
+    manifest["spec"]["suspend"] = true.into();
+    cluster.apply(manifest.clone()).await.unwrap();
+    let mut lines = cluster.logs("job/task").tail(0).follow().await.unwrap();
+    manifest["spec"]["suspend"] = false.into();
+    cluster.apply(manifest).await.unwrap();
+
+    let mut texts = Vec::new();
+    while let Some(line) = lines.next().await {
+        texts.push(line.unwrap().text);
+    }
+    assert_eq!(texts, ["first", "last"]);
 }

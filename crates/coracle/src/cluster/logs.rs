@@ -7,16 +7,18 @@ use std::task::{Context, Poll};
 use std::time::SystemTime;
 
 use axum::body::Body;
-use coracle_api::typed::Pod;
+use coracle_api::resources::JOBS;
+use coracle_api::typed::{Job, Pod};
 use coracle_api::{Object, ObjectKey, Response};
 use coracle_base::{OrderBy as _, Timestamp};
 use coracle_member::member_set::Connector;
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
+use coracle_store::View;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, SelectAll};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 
-use super::target::{current_view, pods_of};
+use super::target::{Target, current_view, pods_of, stopped};
 use super::{Cluster, system_time};
 
 /// The most containers whose logs are read at once. Each log takes up to 1 MiB.
@@ -131,7 +133,7 @@ impl Logs {
     /// - [`ErrorKind::Api`] if a pod's node cannot be reached.
     pub async fn read(self) -> ClusterResult<Vec<LogLine>> {
         let mut lines = Vec::new();
-        for mut log in self.open("follow=false").await? {
+        for mut log in self.open().await? {
             while let Some(line) = log.next().await {
                 lines.push(line?);
             }
@@ -142,8 +144,12 @@ impl Logs {
 
     /// Returns the existing lines, and then each new one as it is written.
     ///
-    /// The stream ends once the containers that run now have terminated. To continue after a
-    /// restart or a rollout, call this again.
+    /// The stream waits for containers that have not started yet, and for the first pod of a
+    /// workload that has none, so you can follow a Job right after applying it. That wait has no
+    /// time limit, even if an image cannot be pulled.
+    ///
+    /// The stream ends once these containers have terminated. To continue after a restart or a
+    /// rollout, or with a Job's later pods, call this again.
     ///
     /// ```
     /// # async fn example(cluster: &coracle::Cluster) -> coracle::ClusterResult<()> {
@@ -159,20 +165,66 @@ impl Logs {
     ///
     /// Fails in the same cases as [`Self::read`].
     pub async fn follow(self) -> ClusterResult<LogLines> {
-        let logs = self.open("follow=true").await?;
-        Ok(LogLines(stream::select_all(logs)))
+        Ok(LogLines(self.open_to_follow().await?))
     }
 
-    /// Requests the log of each selected container, with an additional query parameter.
-    fn open(&self, parameter: &'static str) -> BoxFuture<'_, ClusterResult<Vec<Lines>>> {
+    /// Requests the existing lines of each selected container.
+    fn open(&self) -> BoxFuture<'_, ClusterResult<Vec<Lines>>> {
         Box::pin(async move {
             let pods = pods_of(&current_view(&self.connector).await?, &self.object)?;
             let mut logs = Vec::new();
             for source in self.sources(&pods)? {
-                logs.extend(self.request(source, parameter).await?);
+                logs.extend(self.request(source, "follow=false").await?);
             }
             Ok(logs)
         })
+    }
+
+    fn open_to_follow(self) -> BoxFuture<'static, ClusterResult<SelectAll<Lines>>> {
+        Box::pin(async move {
+            let view = current_view(&self.connector).await?;
+            if self.instance.is_none() && awaits_first_pod(&view, &self.object) {
+                return Ok(stream::select_all([self.after_first_pod()]));
+            }
+            self.follow_pods(&view).await
+        })
+    }
+
+    /// Follows each selected container of the pods in `view`.
+    async fn follow_pods(&self, view: &View) -> ClusterResult<SelectAll<Lines>> {
+        let pods = pods_of(view, &self.object)?;
+        let mut logs = Vec::new();
+        for source in self.sources(&pods)? {
+            if self.instance.is_none() && source.is_yet_to_start(view) {
+                logs.push(self.clone().after_start(source));
+            } else {
+                logs.extend(self.request(source, "follow=true").await?);
+            }
+        }
+        Ok(stream::select_all(logs))
+    }
+
+    fn after_first_pod(mut self) -> Lines {
+        // All lines of a later pod are new.
+        self.tail = None;
+        let opening = async move {
+            let is_pending = |view: &View| awaits_first_pod(view, &self.object);
+            let view = wait_while(&self.connector, &is_pending).await?;
+            self.follow_pods(&view).await
+        };
+        stream::once(opening).try_flatten().boxed()
+    }
+
+    fn after_start(mut self, source: Source) -> Lines {
+        // All lines of a container that starts later are new.
+        self.tail = None;
+        let opening = async move {
+            let is_pending = |view: &View| source.is_yet_to_start(view);
+            wait_while(&self.connector, &is_pending).await?;
+            let lines = self.request(source, "follow=true").await?;
+            ClusterResult::Ok(lines.unwrap_or_else(|| stream::empty().boxed()))
+        };
+        stream::once(opening).try_flatten().boxed()
     }
 
     fn sources(&self, pods: &[Arc<Object>]) -> ClusterResult<Vec<Source>> {
@@ -238,6 +290,38 @@ impl Logs {
     }
 }
 
+/// Returns whether `object` is a workload that has no pod, but may get one.
+fn awaits_first_pod(view: &View, object: &str) -> bool {
+    let registry = view.registry();
+    let Ok(Target { key, .. }) = Target::parse(&registry, object) else {
+        return false;
+    };
+    let job = view.object(&key).filter(|_| key.resource == JOBS);
+    let is_finished = job.is_some_and(|job| Job(&job.value(None)).finished().is_some());
+    !is_finished && pods_of(view, object).is_ok_and(|pods| pods.is_empty())
+}
+
+/// Returns the first view in which `is_pending` no longer holds.
+async fn wait_while(
+    connector: &Connector,
+    is_pending: &(dyn Fn(&View) -> bool + Sync),
+) -> ClusterResult<View> {
+    let mut views = connector.server().replica.views.clone();
+    loop {
+        // Clone the view, because holding the borrow would block the control loop.
+        let view = views.borrow_and_update().clone();
+        if !is_pending(&view) {
+            return Ok(view);
+        }
+        drop(view);
+        if views.changed().await.is_err() {
+            // The member has stopped, but another one of this process may still run.
+            views = connector.server().replica.views.clone();
+            views.has_changed().map_err(|_| stopped())?;
+        }
+    }
+}
+
 /// A line that a container has written to its standard output or error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -282,6 +366,27 @@ impl Stream for LogLines {
 struct Source {
     pod: ObjectKey,
     container: String,
+}
+
+impl Source {
+    /// Returns whether the container has never run, and still may.
+    fn is_yet_to_start(&self, view: &View) -> bool {
+        let Some(object) = view.object(&self.pod) else {
+            return false;
+        };
+        let value = object.value(None);
+        let pod = Pod(&value);
+        let status = pod.status();
+        let has_started = status
+            .init_and_main_statuses()
+            .chain(status.ephemeral_container_statuses())
+            .filter(|container| container.name() == self.container)
+            .flat_map(|container| [container.state(), container.last_state()])
+            .any(|state| {
+                state.running().present().is_some() || state.terminated().present().is_some()
+            });
+        !has_started && !pod.is_terminal()
+    }
 }
 
 /// Splits a log into lines, each of which begins with a timestamp.
