@@ -117,3 +117,31 @@ async fn the_log_of_a_new_job_is_followed_from_its_first_line_to_its_end() {
     }
     assert_eq!(texts, ["first", "last"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_job_has_its_exit_code_and_its_fuel() {
+    // Each of the 1,000 rounds takes at least five instructions.
+    const COUNTS: &str = r#"(module
+      (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
+      (memory (export "memory") 1)
+      (func (export "_start") (local $round i32)
+        (loop $again
+          (local.set $round (i32.add (local.get $round) (i32.const 1)))
+          (br_if $again (i32.lt_u (local.get $round) (i32.const 1000))))
+        (call $exit (i32.const 3))))"#;
+    let builder = builder().members(3).image("task", COUNTS.as_bytes());
+    let cluster = builder.start().await.unwrap();
+    let resources = json!({"limits": {"coracle.dev/fuel": "1M"}});
+    let manifest = job(json!({"name": "main", "image": "task", "resources": resources}));
+    let waiting = ApplyOptions::new().wait(MINUTE);
+    let error = cluster.apply_with(manifest, &waiting).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Failed, "{error}");
+
+    let exits = cluster.exits("job/task").await.unwrap();
+    let [exit] = exits.as_slice() else {
+        panic!("{exits:?}");
+    };
+    assert_eq!(exit.code, 3);
+    assert_eq!(exit.reason, "Error");
+    assert!((5_000..20_000).contains(&exit.fuel.unwrap()), "{exit:?}");
+}

@@ -4,6 +4,7 @@ mod backups;
 #[cfg(feature = "client")]
 mod client;
 mod diagnosis;
+mod exits;
 pub(crate) mod faults;
 mod images;
 mod logs;
@@ -28,6 +29,7 @@ use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
 use tokio::sync::OnceCell;
 
+pub use self::exits::ContainerExit;
 pub use self::images::ImageSummary;
 pub use self::logs::{LogLine, LogLines, Logs};
 pub use self::metrics::ContainerMetrics;

@@ -85,7 +85,8 @@
 //! ```
 //!
 //! [`Cluster::logs`] reads a pod's output, and [`Cluster::http_client`] sends it requests.
-//! [`Cluster::api`] reads and deletes objects, and reaches everything else that the server offers.
+//! [`Cluster::exits`] has its exit code and fuel. [`Cluster::api`] reads and deletes objects, and
+//! reaches everything else that the server offers.
 //!
 //! # A test
 //!
@@ -179,7 +180,8 @@ pub mod testing;
 pub use api_client::{ApiBody, ApiClient};
 pub use builder::ClusterBuilder;
 pub use cluster::{
-    Cluster, ClusterMember, ContainerMetrics, ImageSummary, LogLine, LogLines, Logs, MemberStatus,
+    Cluster, ClusterMember, ContainerExit, ContainerMetrics, ImageSummary, LogLine, LogLines, Logs,
+    MemberStatus,
 };
 pub use coracle_api::{Reason, Status};
 pub use coracle_engine::recovery::namespace::Existing;

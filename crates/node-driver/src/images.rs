@@ -535,6 +535,7 @@ mod wasm {
         pub interfaces: Vec<Interface>,
         pub formats: Vec<Arc<dyn coracle_runtime_wasm::ApplicationFormat>>,
         pub tracer: Option<Arc<dyn coracle_telemetry::Tracer>>,
+        pub fuel_recorder: Arc<dyn coracle_runtime_wasm::FuelRecorder>,
     }
 
     /// Starts a node's WebAssembly runtime.
@@ -560,6 +561,7 @@ mod wasm {
             interfaces,
             formats,
             tracer,
+            fuel_recorder,
         } = settings;
         let mut options = WasmOptions::default();
         options.state_dir = directory.map(|directory| directory.path().join("wasm"));
@@ -580,6 +582,7 @@ mod wasm {
         options.interfaces = interfaces;
         options.formats = formats;
         options.tracer = tracer;
+        options.fuel_recorder = Some(fuel_recorder);
         options.builtin_names = builtin
             .iter()
             .filter_map(|image| canonical_image_name(&image.name).ok())

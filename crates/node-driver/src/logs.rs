@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+pub mod fuel;
 mod query;
 
 pub use query::{Instance, InvalidInstance, LogQuery};
@@ -66,6 +67,8 @@ struct InstanceLog {
     unfinished: BTreeMap<u8, (Timestamp, Vec<u8>)>,
     terminated: bool,
     failed: bool,
+    /// The fuel that the instance had used when it exited. The file does not have it.
+    fuel: Option<u64>,
     /// The total number of lines saved to the file, and whether the instance had terminated by
     /// then. `None` if there is no file.
     saved: Option<(u64, bool)>,
@@ -423,6 +426,7 @@ impl Default for InstanceLog {
             unfinished: BTreeMap::new(),
             terminated: false,
             failed: false,
+            fuel: None,
             saved: None,
             written: 0,
             has_warned: false,

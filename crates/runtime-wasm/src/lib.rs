@@ -75,7 +75,7 @@ pub use memory::permits::InstanceShortage;
 pub use memory::{ContainerMemory, Held, HoldError, NodeMemory};
 #[cfg(feature = "diagnostics")]
 pub use observe::profile::ProfileError;
-pub use options::{Placement, WasmOptions};
+pub use options::{FuelRecorder, Placement, WasmOptions};
 pub use runtime::WasmRuntime;
 pub use runtime::check::{CheckedLibrary, FuelCounting, LibraryError};
 pub use wasi::builtin::key_value::Error as WasiKeyValueError;

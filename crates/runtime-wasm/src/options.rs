@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use coracle_base::Timestamp;
 use coracle_images::{BuiltinImages, ImageStore, Registries};
+use coracle_runtime::ContainerId;
 use coracle_sandbox::virtual_disk::NodeDisk;
 use coracle_telemetry::Tracer;
 use coracle_volume::Volumes;
@@ -36,6 +37,12 @@ pub enum Placement {
         /// The seed for the guests' random numbers.
         seed: u64,
     },
+}
+
+/// Keeps the fuel that containers have used, because the runtime forgets a pod that has finished.
+pub trait FuelRecorder: fmt::Debug + Send + Sync {
+    /// Takes the total of a container that counts fuel, just before its exit is reported.
+    fn record_fuel(&self, id: &ContainerId, fuel: u64);
 }
 
 /// The configuration of a [`WasmRuntime`](crate::WasmRuntime).
@@ -103,6 +110,8 @@ pub struct WasmOptions {
     pub formats: Vec<Arc<dyn ApplicationFormat>>,
     /// Starts the spans of requests and calls. With `None`, nothing is traced.
     pub tracer: Option<Arc<dyn Tracer>>,
+    /// With `None`, the fuel of a container is lost when it exits.
+    pub fuel_recorder: Option<Arc<dyn FuelRecorder>>,
 }
 
 impl WasmOptions {
@@ -139,6 +148,7 @@ impl Default for WasmOptions {
             interfaces: Vec::new(),
             formats: Vec::new(),
             tracer: None,
+            fuel_recorder: None,
         }
     }
 }

@@ -250,6 +250,7 @@ impl WasmRuntime {
             builtin_names: options.builtin_names,
             imports: Imports::default(),
             tracer: options.tracer,
+            fuel_recorder: options.fuel_recorder,
             #[cfg(feature = "diagnostics")]
             core_dumps: core_dumps.map(Arc::new),
         });

@@ -34,6 +34,7 @@ use crate::network::Network;
 #[cfg(feature = "diagnostics")]
 use crate::observe::core_dump::CoreDumps;
 use crate::observe::symbolizer::Symbolizer;
+use crate::options::FuelRecorder;
 
 /// The ID under which the node's garbage collection sees all code that has outlived its image. No
 /// image can have this name.
@@ -83,6 +84,7 @@ pub(crate) struct Shared {
     pub(crate) imports: Imports,
     /// `None` if tracing is off.
     pub(crate) tracer: Option<Arc<dyn Tracer>>,
+    pub(crate) fuel_recorder: Option<Arc<dyn FuelRecorder>>,
     pub(crate) symbolizer: Arc<Symbolizer>,
     /// `None` under virtual time, where a guest's thread must not wait for a real disk.
     #[cfg(feature = "diagnostics")]
@@ -277,7 +279,12 @@ impl Shared {
     }
 
     pub(crate) fn record_exit(&self, id: &ContainerId) {
-        self.running.lock().remove(id);
+        let container = self.running.lock().remove(id);
+        if let Some(recorder) = &self.fuel_recorder
+            && let Some(fuel) = container.and_then(|container| container.account.usage().fuel)
+        {
+            recorder.record_fuel(id, fuel);
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use coracle_api::{ObjectKey, Reason, Status, Uid};
 use coracle_apiserver::{LogOptions, SessionStreams, TunnelSpec};
 use coracle_network::dialer::is_fake;
 use coracle_network::tunnel::{self, port_forward, proxy, session};
-use coracle_node_driver::logs::{Instance, LogQuery, LogStore};
+use coracle_node_driver::logs::{Instance, LogQuery, LogStore, fuel};
 use coracle_peers::Network;
 use coracle_raft::MemberId;
 use coracle_routes::OUTPUT_BYTES_HEADER;
@@ -183,6 +183,11 @@ pub(crate) fn node_metrics(
             Some(Reason::ServiceUnavailable),
             message,
         ));
+    }
+    if let Some(pod) = path.strip_prefix(fuel::PATH_PREFIX) {
+        let body = serde_json::json!(server.logs.fuel_of(&Uid::from(pod)));
+        let page = coracle_api::Response::json(200, body.to_string());
+        return Ok(crate::http::body::respond(page, parts));
     }
     let page = server
         .api

@@ -456,6 +456,7 @@ impl RuntimeBuilder<'_> {
             interfaces: options.interfaces.iter().map(granted).collect(),
             formats: options.formats.clone(),
             tracer: self.process.tracer.clone(),
+            fuel_recorder: self.process.logs.clone(),
         };
         let wasm = images::start_wasm(settings, host)?;
         if options.clock == ClusterClock::Virtual {
