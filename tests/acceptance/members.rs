@@ -254,7 +254,7 @@ async fn members_elect_and_replace_their_leader_under_virtual_time() {
     cluster.member(leader).start().await.unwrap();
     assert_eq!(
         cluster.member(leader).status().await.unwrap().role,
-        "follower"
+        coracle::health::Role::Follower
     );
     cluster.shutdown().await.unwrap();
 }

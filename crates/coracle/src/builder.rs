@@ -1,5 +1,6 @@
 //! The options for a cluster, which `coracle-member` uses to start it.
 
+#[cfg(feature = "daemon")]
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use coracle_member::config::{ClusterClock, ClusterConfig};
 use coracle_member::start;
 use coracle_node::fake::Script;
 use coracle_node_driver::images::Image;
+#[cfg(feature = "daemon")]
 use coracle_peers::join::JoinOptions;
 use coracle_server::audit::AuditOptions;
 use coracle_server::limits::Limits;
@@ -124,6 +126,7 @@ impl ClusterBuilder {
     /// }
     /// # Ok(()) }
     /// ```
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn join(mut self, address: impl Into<String>, token: impl Into<String>) -> Self {
         // Keep the effect of an earlier call to `worker`, so that the order of calls does not
@@ -140,6 +143,9 @@ impl ClusterBuilder {
     /// Joins as a worker, which only runs pods. A worker gets none of the cluster's keys, and only
     /// the objects that its pods need. It serves no Ingresses and rejects API requests from the
     /// host.
+    ///
+    /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn worker(mut self) -> Self {
         let join = self.config.join.get_or_insert_with(|| JoinOptions {
@@ -454,6 +460,7 @@ impl ClusterBuilder {
     /// assert!(!cluster.token().is_empty());
     /// # Ok(()) }
     /// ```
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.config.listen = Some(address);
@@ -641,6 +648,7 @@ impl ClusterBuilder {
     /// [`Self::listen`]. If neither is set, node ports stay closed.
     ///
     /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn node_port_address(mut self, address: IpAddr) -> Self {
         self.config.node_port_address = Some(address);
@@ -652,6 +660,7 @@ impl ClusterBuilder {
     /// names in-process, and containers use the `kube-dns` Service.
     ///
     /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
         self.config.dns_address = Some(address);
@@ -664,6 +673,9 @@ impl ClusterBuilder {
     /// The certificate always includes the member's name, the host name and the machine's
     /// addresses. It is regenerated on every start, so pass the names every time. [`Self::start`]
     /// fails if a name is malformed.
+    ///
+    /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn tls_san(mut self, name: impl Into<String>) -> Self {
         self.config.tls_sans.push(name.into());
@@ -674,6 +686,7 @@ impl ClusterBuilder {
     /// are not used.
     ///
     /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn dns_upstream(mut self, resolver: SocketAddr) -> Self {
         self.config.dns_upstreams.push(resolver);
@@ -687,6 +700,7 @@ impl ClusterBuilder {
     /// `coracle.dev/HostNetwork` node condition shows the current state.
     ///
     /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn host_network(mut self) -> Self {
         self.config.host_network = true;
@@ -697,6 +711,7 @@ impl ClusterBuilder {
     /// first Ingress exists.
     ///
     /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn ingress_http(mut self, address: SocketAddr) -> Self {
         self.config.ingress_http = Some(address);
@@ -707,6 +722,7 @@ impl ClusterBuilder {
     /// first Ingress exists.
     ///
     /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
     #[must_use]
     pub fn ingress_https(mut self, address: SocketAddr) -> Self {
         self.config.ingress_https = Some(address);
@@ -759,7 +775,7 @@ impl ClusterBuilder {
     /// contact a registry.
     ///
     /// Requires the `registry` feature.
-    #[cfg(feature = "wasm")]
+    #[cfg(feature = "registry")]
     #[must_use]
     pub fn registries(mut self, registries: crate::Registries) -> Self {
         self.config.registries = registries;

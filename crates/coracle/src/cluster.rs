@@ -22,9 +22,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coracle_base::Timestamp;
 use coracle_engine::Input;
 use coracle_member::member_set::MemberSet;
+use coracle_node_driver::time::system_time;
 use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
 use tokio::sync::OnceCell;
@@ -33,6 +33,7 @@ pub use self::exits::ContainerExit;
 pub use self::images::ImageSummary;
 pub use self::logs::{LogLine, LogLines, Logs};
 pub use self::metrics::ContainerMetrics;
+use crate::health::Role;
 use crate::{ApiClient, ClusterBuilder, ClusterResult, Error, ErrorKind};
 
 /// How long a leadership transfer may take.
@@ -78,10 +79,6 @@ pub struct Cluster {
     /// The runtime that runs the cluster's tasks.
     #[cfg(feature = "wasm")]
     pub(crate) runtime: tokio::runtime::Handle,
-}
-
-fn system_time(time: Timestamp) -> SystemTime {
-    SystemTime::UNIX_EPOCH + time.saturating_since(Timestamp::EPOCH)
 }
 
 impl std::fmt::Debug for Cluster {
@@ -186,24 +183,24 @@ impl Cluster {
         self.members.leader()
     }
 
-    /// Returns the API server's HTTPS address, or `None` without [`ClusterBuilder::listen`].
+    /// Returns the API server's HTTPS address, or `None` without `ClusterBuilder::listen`.
     pub fn address(&self) -> Option<SocketAddr> {
         self.members.address()
     }
 
     /// Returns the address of the cluster's DNS server, or `None` without
     /// [`ClusterBuilder::dns_address`].
+    #[cfg(feature = "daemon")]
     pub fn dns_address(&self) -> Option<SocketAddr> {
         self.members.dns_address()
     }
 
     /// Returns the reason why this process cannot set up [`ClusterBuilder::host_network`], or
     /// `None` if it can.
+    #[cfg(feature = "daemon")]
     pub fn host_network_missing(&self) -> Option<String> {
-        #[cfg(all(feature = "daemon", target_os = "linux"))]
+        #[cfg(target_os = "linux")]
         return self.members.process.privileged.missing();
-        #[cfg(all(not(feature = "daemon"), target_os = "linux"))]
-        return Some("routes to Services and pods need Coracle's feature `daemon`".into());
         #[cfg(not(target_os = "linux"))]
         return Some(
             "routes from this machine and its containers to Services and pods need Linux".into(),
@@ -311,6 +308,7 @@ impl Cluster {
     ///
     /// Fails if the cluster is in memory, does not listen, or has several members in this process,
     /// or if `ttl` is less than a second.
+    #[cfg(feature = "daemon")]
     pub async fn join_token(&self, ttl: Duration) -> ClusterResult<String> {
         self.create_join_token(ttl, false).await
     }
@@ -321,10 +319,12 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails in the same cases as [`Self::join_token`].
+    #[cfg(feature = "daemon")]
     pub async fn worker_token(&self, ttl: Duration) -> ClusterResult<String> {
         self.create_join_token(ttl, true).await
     }
 
+    #[cfg(feature = "daemon")]
     async fn create_join_token(&self, ttl: Duration, worker: bool) -> ClusterResult<String> {
         let request = coracle_routes::types::TokenRequest {
             ttl_seconds: Some(ttl.as_secs()),
@@ -468,15 +468,16 @@ impl Cluster {
 /// # use coracle::{Cluster, ClusterClock};
 /// # let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
 /// let status = cluster.member(1).status().await?;
-/// assert_eq!(status.role, "leader");
+/// assert_eq!(status.role, coracle::health::Role::Leader);
 /// assert!(status.applied <= status.commit);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// `leader`, `follower`, `candidate` or `learner`.
-    pub role: String,
+    /// The role that the member believes it has. A voter counts as a follower until it wins an
+    /// election.
+    pub role: Role,
     /// The member's current term.
     pub term: u64,
     /// The index of the last entry that the member knows to be committed.
@@ -578,8 +579,13 @@ impl ClusterMember<'_> {
             )
         };
         let status = self.server()?.replica.status().await.ok_or_else(stopped)?;
+        let role = match status.role {
+            coracle_raft::Role::Leader => Role::Leader,
+            coracle_raft::Role::Follower | coracle_raft::Role::Candidate => Role::Follower,
+            _ => Role::Learner,
+        };
         Ok(MemberStatus {
-            role: format!("{:?}", status.role).to_lowercase(),
+            role,
             term: status.term,
             commit: status.commit,
             applied: status.applied,

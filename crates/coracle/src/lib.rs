@@ -153,9 +153,11 @@
 //! | `client` | provides an in-process `kube::Client` |
 //! | `testing` | provides `testing::TestClient` and `testing::Search`, which find bugs in a controller; includes `client` and tokio's `test-util` |
 //!
-//! Without `daemon`, [`ClusterBuilder::start`] rejects every option that would open a socket.
-//! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`. Both errors name
-//! the feature.
+//! A method that needs a feature exists only with it. For example, nothing that would open a socket
+//! compiles without `daemon`.
+//!
+//! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`, with a message that
+//! names the feature.
 
 #![warn(missing_docs, unnameable_types)]
 

@@ -437,7 +437,8 @@ impl Entry {
 /// | `&Pod`, or any other `kube::Resource` | a typed object; requires the `client` feature |
 /// | [`Manifest`] | any number of these |
 ///
-/// `Marker` only keeps the implementations from overlapping, and the compiler infers it.
+/// `Marker` only keeps the implementations from overlapping, and the compiler infers it. The trait
+/// is sealed, so that a later release can accept more types.
 ///
 /// ```
 /// use coracle::IntoManifest as _;
@@ -446,13 +447,34 @@ impl Entry {
 /// assert_eq!(list.into_manifest()?.len(), 1);
 /// # Ok::<(), coracle::Error>(())
 /// ```
-pub trait IntoManifest<Marker> {
+pub trait IntoManifest<Marker>: sealed::Sealed<Marker> {
     /// Converts the value into a manifest.
     ///
     /// # Errors
     ///
     /// Fails in the same cases as [`Manifest::read`] and [`Manifest::from_objects`].
     fn into_manifest(self) -> Result<Manifest, Error>;
+}
+
+mod sealed {
+    use std::borrow::Borrow;
+    use std::marker::PhantomData;
+    use std::path::{Path, PathBuf};
+
+    use serde_json::Value;
+
+    use crate::{AcceptsTyped, Manifest};
+
+    #[doc(hidden)]
+    pub trait Sealed<Marker> {}
+
+    impl<T: AsRef<str>> Sealed<String> for T {}
+    impl<T: Borrow<Value>> Sealed<Value> for T {}
+    impl<Marker, K> Sealed<PhantomData<Marker>> for &K where Manifest: AcceptsTyped<Marker, K> {}
+    impl Sealed<PathBuf> for &Path {}
+    impl<T: Borrow<PathBuf>> Sealed<&Path> for T {}
+    impl Sealed<Manifest> for Manifest {}
+    impl Sealed<Manifest> for &Manifest {}
 }
 
 impl<T: AsRef<str>> IntoManifest<String> for T {

@@ -9,6 +9,7 @@ mod report;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_api::storage::{DIRECTORY, REPLICATED_CLASS};
@@ -34,6 +35,7 @@ use self::parts::Part;
 pub use self::report::{BackupReport, BackupStream, left_out};
 use crate::claims::{self, VOLUMES};
 use crate::images::{IMAGE_BYTES_MAX, ImageDirectory};
+use crate::time::system_time;
 use crate::volumes::{self, archive};
 
 /// A summary of a verified backup.
@@ -55,8 +57,8 @@ use crate::volumes::{self, archive};
 pub struct BackupSummary {
     /// The version of the file format.
     pub format: u8,
-    /// When the backup was saved, in RFC 3339 format.
-    pub saved_at: String,
+    /// When the backup was saved.
+    pub saved_at: SystemTime,
     /// The version of Coracle that saved the backup.
     pub version: String,
     /// The original path of the key file that encrypts the backup, or `None` if a passphrase does.
@@ -73,8 +75,8 @@ pub struct BackupSummary {
     pub index: u64,
     /// That entry's term.
     pub term: u64,
-    /// That entry's time, in RFC 3339 format.
-    pub time: String,
+    /// That entry's time.
+    pub time: SystemTime,
     /// The number of objects per resource, keyed by names such as `deployments.apps`.
     pub objects: BTreeMap<String, usize>,
     /// The images and volumes in the backup, such as `image web:v1` and `claim shop/data`.
@@ -424,7 +426,7 @@ fn read_stream(
         .collect_map();
     let summary = BackupSummary {
         format: BackupHead::FORMAT,
-        saved_at: head.saved_at.rfc3339(),
+        saved_at: system_time(head.saved_at),
         key_file: head.key_file().map(Path::to_owned),
         version: head.version,
         cluster: head.cluster,
@@ -433,7 +435,7 @@ fn read_stream(
         revision: view.revision().0,
         index: contents.index,
         term: contents.term,
-        time: view.time().rfc3339(),
+        time: system_time(view.time()),
         objects,
         files: Vec::new(),
         missing: Vec::new(),

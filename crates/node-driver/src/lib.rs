@@ -38,6 +38,7 @@ pub mod logs;
 pub mod node;
 #[cfg(feature = "wasm")]
 pub mod registries;
+pub mod time;
 pub mod trace;
 pub mod usage;
 pub mod volumes;

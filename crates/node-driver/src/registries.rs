@@ -21,7 +21,7 @@ pub use client::push_image;
 #[cfg(feature = "registry")]
 pub(crate) use client::user_logins;
 
-/// The mirrors, credentials and CAs for registries.
+/// The mirrors, credentials and CAs for registries, which `ClusterBuilder::registries` takes.
 ///
 /// ```
 /// # let temporary = tempfile::tempdir()?;
@@ -29,7 +29,6 @@ pub(crate) use client::user_logins;
 /// let file = directory.join("registries.yaml");
 /// std::fs::write(&file, "mirrors: {docker.io: {endpoint: ['https://mirror.example.com']}}")?;
 /// let registries = coracle::Registries::read(&file)?;
-/// let builder = coracle::Cluster::builder().registries(registries);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug, Default)]

@@ -11,9 +11,20 @@ use crate::{BoxError, Context};
 ///
 /// `()` gives 0, and an `i32` is used as is. An `Err` gives 1, and its message goes to the log and
 /// the termination message.
-pub trait IntoExitCode {
+///
+/// The trait is sealed, so that a later release can accept more types.
+pub trait IntoExitCode: sealed::Sealed {
     /// Returns the exit code, or the error if the function failed.
     fn into_exit_code(self) -> Result<i32, BoxError>;
+}
+
+mod sealed {
+    #[doc(hidden)]
+    pub trait Sealed {}
+
+    impl Sealed for () {}
+    impl Sealed for i32 {}
+    impl<T, E> Sealed for Result<T, E> {}
 }
 
 impl IntoExitCode for () {

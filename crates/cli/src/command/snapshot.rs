@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use coracle::BackupSummary;
 use coracle::cli::backup::inspect_stream;
-use coracle::cli::shell_word;
+use coracle::cli::{rfc3339, shell_word};
 use coracle_disk::{keep_backup_keys, kept_backup_keys};
 use coracle_routes::table::{GetBackupKey, SaveSnapshot};
 use coracle_routes::types::SnapshotRequest;
@@ -198,7 +198,7 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
     for (name, value) in [
         ("Cluster", summary.cluster.as_str()),
         ("Incarnation", incarnation),
-        ("Saved at", &summary.saved_at),
+        ("Saved at", &rfc3339(summary.saved_at)),
         (
             "Saved by",
             &format!("Coracle {}, format {}", summary.version, summary.format),
@@ -207,7 +207,7 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
         ("Revision", &summary.revision.to_string()),
         ("Index", &summary.index.to_string()),
         ("Term", &summary.term.to_string()),
-        ("Last change", &summary.time),
+        ("Last change", &rfc3339(summary.time)),
     ] {
         print_line(&format!("{:<14}{value}", format!("{name}:")));
     }
@@ -231,9 +231,8 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
         data_dir,
         connection::key_dir().as_deref(),
     )?;
-    let BackupSummary {
-        revision, saved_at, ..
-    } = &summary;
+    let revision = summary.revision;
+    let saved_at = rfc3339(summary.saved_at);
     print_line(&format!(
         "{} holds the cluster as it was at {saved_at}, revision {revision}.",
         data_dir.display()

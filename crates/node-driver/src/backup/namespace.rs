@@ -121,7 +121,7 @@ impl SavedNamespace {
         let values = coracle_key_value::stored_values(&view, name)
             .map_err(|source| unusable(file, source))?;
         Ok(Self {
-            saved_at: summary.saved_at,
+            saved_at: crate::time::rfc3339(summary.saved_at),
             namespace,
             objects,
             claims,
