@@ -30,7 +30,7 @@ block() { awk -v fence='```' -v language="$2" 'on && $0 == fence { exit } on; $0
 # build NAME SOURCES: prints the path of the crate's test program.
 build() {
   mkdir -p "$1/tests"
-  block "$TOP/docs/guides/library.md" toml | sed "s|\"mine\"|\"$1\"|; s|\.\./coracle/|$2/|" >"$1/Cargo.toml"
+  block "$TOP/docs/guides/library.md" toml | sed "s|\"mine\"|\"$1\"|; s|\.\./coracle/|$2/|; /^\[profile/,\$d" >"$1/Cargo.toml"
   [ -z "${CORACLE_BENCH_PROFILE:-}" ] || block "$TOP/docs/reference/test-speed.md" toml >>"$1/Cargo.toml"
   cp -p "$TOP/Cargo.lock" hello.wasm chatty.wasm "$1"
   cp -p "$TOP/benches/outside/tests.rs" "$1/tests"

@@ -10,6 +10,7 @@
 #   all         the same with cargo test --workspace
 #   release     cargo build --release
 #   outside     the first cargo build of a new crate that depends on coracle, with its default features
+#   profile     the library guide's first program with its profile and with Cargo's: disk, binary, and the time of an edit
 #   embed       the first cargo test of a new crate that depends on coracle, without the feature wasm
 #   embed-wasm  the same with it
 #   edit        one line changed in apiserver, until that crate's tests have run, with `cargo edit`
@@ -20,7 +21,7 @@
 # The builds need room in TMPDIR. Only the logs stay there.
 set -euo pipefail
 
-ROWS=(ci-cold ci-warm test-cold test-warm up both all release outside embed embed-wasm edit dist)
+ROWS=(ci-cold ci-warm test-cold test-warm up both all release outside profile embed embed-wasm edit dist)
 [ $# -gt 0 ] || set -- "${ROWS[@]}"
 for row; do
   [[ " ${ROWS[*]} " == *" $row "* ]] || { echo "there is no row $row: ${ROWS[*]}" >&2 && exit 2; }
@@ -110,6 +111,48 @@ END
   measure_new_crate cargo build
 }
 
+# block LANGUAGE: the library guide's first block of code in that language.
+block() { awk -v fence='```' -v language="$1" 'on && $0 == fence { exit } on; $0 == fence language { on = 1 }' ../coracle/docs/guides/library.md; }
+
+# build_and_edit NAME: builds the crate from nothing, and then after each of three edits.
+# Writes the kB on disk, the bytes of the binary and the median seconds of an edit to the file NAME.
+build_and_edit() {
+  local row=$1 TIMEFORMAT=%R minutes disk
+  rm -rf target edits
+  block rust >src/main.rs
+  measure cargo build
+  [ -x target/debug/mine ] || exit 1
+  disk=$(du -sk target | cut -f1)
+  for minutes in 3 4 5; do
+    sed -i "s/from_mins([0-9])/from_mins($minutes)/" src/main.rs
+    grep -q "from_mins($minutes)" src/main.rs
+    { time logged cargo build; } 2>>edits
+  done
+  echo "$disk $(wc -c <target/debug/mine) $(sort -g edits | sed -n 2p)" >"$row"
+  awk -v row="$row" '{ printf "%-10s  disk %.2f GB  binary %.0f MB  edit %.1f s\n", row, $1 * 1024 / 1e9, $2 / 1e6, $3 }' "$row"
+}
+
+# The two builds can share nothing, because the profile changes every dependency. The second needs 15 GB.
+profile() {
+  local -x LC_ALL=C
+  new_crate
+  unset CARGO_INCREMENTAL "${!CARGO_PROFILE_@}"
+  export CARGO_BUILD_TARGET_DIR=$PWD/target
+  cp ../coracle/Cargo.lock .
+  # The program needs only the default features. The rest of the manifest is for the guide's test.
+  block toml | sed '/^kube /d; /^k8s-openapi /d; s/, features = \["testing"\]//' >Cargo.toml
+  block rust >src/main.rs
+  prepare cargo fetch
+  build_and_edit guide
+  readelf --debug-dump=info --dwarf-depth=1 target/debug/mine >units
+  grep -q 'src/main\.rs' units || { echo "$row: FAILED: the program has no debug information" && failed=1; }
+  sed -i '/^\[profile/,$d' Cargo.toml
+  build_and_edit default
+  paste default guide | awk -v row="$row" '{
+    printf "%-10s  %.1f times less disk (needs 4), %.1f times less time for an edit (needs 3)\n", row, $1 / $4, $3 / $6
+    exit ($1 < 4 * $4 || $3 < 3 * $6) }' || failed=1
+}
+
 # embed FEATURES
 embed() {
   new_crate
@@ -166,6 +209,7 @@ for row; do
       measure cargo build --release
       ;;
     outside) outside ;;
+    profile) profile ;;
     embed) embed '"testing"' ;;
     embed-wasm) embed '"testing", "wasm"' ;;
     edit)

@@ -218,3 +218,29 @@ fn the_book_has_every_page() {
         );
     }
 }
+
+/// The lines of the first table of profile settings for dependencies, in a page or a doc comment.
+fn dependency_profile(path: &str) -> Vec<String> {
+    read(path)
+        .lines()
+        .map(|line| line.trim_start_matches("//!").trim())
+        .skip_while(|line| *line != r#"[profile.dev.package."*"]"#)
+        .take_while(|line| !line.is_empty() && *line != "```")
+        .map(str::to_owned)
+        .collect()
+}
+
+/// `scripts/build-times.sh profile` measures only the copy in the library guide.
+#[test]
+fn every_first_example_has_the_same_profile() {
+    let measured = dependency_profile("docs/guides/library.md");
+    assert!(measured.iter().any(|line| line == "debug = false"));
+    for path in [
+        "crates/coracle/src/lib.rs",
+        "docs/guides/embedding.md",
+        "docs/guides/testing.md",
+        "tests/host/Cargo.toml",
+    ] {
+        assert_eq!(dependency_profile(path), measured, "{path}");
+    }
+}

@@ -11,7 +11,15 @@
 //! [dev-dependencies]
 //! serde_json = "1"
 //! tokio = { version = "1", features = ["test-util"] }
+//!
+//! [profile.dev.package."*"]
+//! debug = false
+//! debug-assertions = false
+//! incremental = false
 //! ```
+//!
+//! The profile saves gigabytes of disk and most of the time of linking. It only affects
+//! dependencies, so your own code keeps its debug information.
 //!
 //! # A plugin
 //!
