@@ -164,8 +164,8 @@
 //! A method that needs a feature exists only with it. For example, nothing that would open a socket
 //! compiles without `daemon`.
 //!
-//! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`, with a message that
-//! names the feature.
+//! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`, with a message
+//! that names the feature.
 
 #![warn(missing_docs, unnameable_types)]
 

@@ -1,5 +1,5 @@
-//! Converts between the cluster's timestamps and the `SystemTime` of the library's API. Times before
-//! 1970 become the epoch.
+//! Converts between the cluster's timestamps and the `SystemTime` of the library's API.
+//! Times before 1970 become the epoch.
 
 use std::time::SystemTime;
 
