@@ -208,6 +208,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "telemetry",
             "volume",
             "volume-driver",
+            "why",
         ],
     ),
     ("coracle-os", &[]),

@@ -30,7 +30,6 @@ pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
 pub use coracle_node_driver::images::{Image, ImageDirectory};
 #[cfg(feature = "registry")]
 pub use coracle_node_driver::registries::push_image;
-pub use coracle_node_driver::time::rfc3339;
 pub use coracle_node_driver::volumes::{
     Repacked, check_archive, pack_directory, repack, save_archive,
 };

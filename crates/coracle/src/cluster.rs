@@ -24,9 +24,9 @@ use std::time::{Duration, SystemTime};
 
 use coracle_engine::Input;
 use coracle_member::member_set::MemberSet;
-use coracle_node_driver::time::system_time;
 use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
+use coracle_why::time::system_time;
 use tokio::sync::OnceCell;
 
 pub use self::exits::ContainerExit;

@@ -35,8 +35,8 @@ use self::parts::Part;
 pub use self::report::{BackupReport, BackupStream, left_out};
 use crate::claims::{self, VOLUMES};
 use crate::images::{IMAGE_BYTES_MAX, ImageDirectory};
-use crate::time::system_time;
 use crate::volumes::{self, archive};
+use coracle_why::time::system_time;
 
 /// A summary of a verified backup.
 ///

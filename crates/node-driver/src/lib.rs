@@ -38,7 +38,6 @@ pub mod logs;
 pub mod node;
 #[cfg(feature = "wasm")]
 pub mod registries;
-pub mod time;
 pub mod trace;
 pub mod usage;
 pub mod volumes;

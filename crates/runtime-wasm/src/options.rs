@@ -177,6 +177,7 @@ impl fmt::Debug for WasmOptions {
             .field("interfaces", &self.interfaces)
             .field("formats", &self.formats)
             .field("tracer", &self.tracer.is_some())
+            .field("fuel_recorder", &self.fuel_recorder)
             .finish()
     }
 }

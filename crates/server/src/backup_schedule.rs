@@ -16,6 +16,7 @@ use coracle_member_handle::reconciler::Reconciler;
 use coracle_os::task::spawn_blocking;
 use coracle_routes::types::ScheduleChange;
 use coracle_store::View;
+use coracle_why::time::in_seconds;
 use coracle_why::{BackupState, Backups};
 use futures_util::future::BoxFuture;
 use futures_util::stream;
@@ -62,18 +63,16 @@ pub(crate) fn describe(schedule: BackupSchedule, view: &View) -> Backups {
         ScheduleState::Suspended => BackupState::Suspended,
     };
     let BackupSchedule { plan, progress } = schedule;
-    Backups {
-        state,
-        member: plan.place.member_name,
-        directory: plan.place.directory,
-        since: plan.since.rfc3339(),
-        every_seconds: plan.every_seconds,
-        keep: plan.keep,
-        last_complete: progress.last_complete.map(coracle_base::Timestamp::rfc3339),
-        failure: progress.failure,
-        key_file: progress.key_file,
-        left_out: progress.left_out.as_deref().map(coracle_why::line),
-    }
+    let mut backups = Backups::new(state, in_seconds(plan.since));
+    backups.member = plan.place.member_name;
+    backups.directory = plan.place.directory;
+    backups.every_seconds = plan.every_seconds;
+    backups.keep = plan.keep;
+    backups.last_complete = progress.last_complete.map(in_seconds);
+    backups.failure = progress.failure;
+    backups.key_file = progress.key_file;
+    backups.left_out = progress.left_out.as_deref().map(coracle_why::line);
+    backups
 }
 
 impl HttpServer {

@@ -24,11 +24,11 @@ impl ApiServer {
         let view = self.replica.local_view();
         let name = self.peers.lan.get().and_then(|lan| lan.name());
         let holder = holder(&view).filter(|_| self.replica.quorum_loss().is_none());
-        ClusterAddress {
-            name: name.map(str::to_owned),
-            address: view.settings().shared_address().map(|it| it.to_string()),
-            holder: holder.map(|member| member.0),
-        }
+        let mut cluster = ClusterAddress::default();
+        cluster.name = name.map(str::to_owned);
+        cluster.address = view.settings().shared_address().map(|it| it.to_string());
+        cluster.holder = holder.map(|member| member.0);
+        cluster
     }
 
     /// Refuses a new shared address unless it is free, and this member could hold it.

@@ -15,6 +15,7 @@ use coracle_peers::lan::LanReport;
 use coracle_raft::MemberId;
 use coracle_runtime::budget::{Report, Unit};
 use coracle_volume_driver::has_reported_shutdown;
+use coracle_why::time::in_seconds;
 use coracle_why::{Certificate, Links, Machine, Member, Members, Role};
 use parking_lot::Mutex;
 
@@ -119,27 +120,15 @@ impl HttpServer {
                 .peers
                 .lost_at(id)
                 .filter(|_| role == Role::Unreachable);
-            let unreachable_since =
-                lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
-            let address = addresses.into_iter().next();
-            let version = None;
-            let clock_offset = None;
-            let unreachable_at = None;
-            let is_separate = self.api.peers.is_separate(id);
-            let was_shut_down = role == Role::Unreachable && self.has_reported_shutdown(&name);
-            Member {
-                id: id.0,
-                name,
-                role,
-                votes,
-                address,
-                version,
-                unreachable_since,
-                clock_offset,
-                unreachable_at,
-                is_separate,
-                was_shut_down,
-            }
+            let mut member = Member::new(id.0, name, role);
+            member.votes = votes;
+            member.address = addresses.into_iter().next();
+            member.unreachable_since =
+                lost.map(|lost| in_seconds(self.replica.now().wall - lost.elapsed()));
+            member.is_separate = self.api.peers.is_separate(id);
+            member.was_shut_down =
+                role == Role::Unreachable && self.has_reported_shutdown(&member.name);
+            member
         };
         self.with_state_warnings(Members::new(
             own.0,
@@ -185,24 +174,21 @@ impl HttpServer {
                 report.as_ref().and_then(|report| report.lan)
             };
             let neighbors = report.as_ref().and_then(|report| report.neighbors.clone());
-            let member = match report {
+            let mut member = member;
+            match report {
                 Some(MemberReport { version, wall, .. }) => {
                     let offset =
                         wall.map_or(0, |wall| wall.as_secs() - self.replica.now().wall.as_secs());
-                    Member {
-                        version: Some(version),
-                        clock_offset: Some(offset),
-                        ..member
-                    }
+                    member.version = Some(version);
+                    member.clock_offset = Some(offset);
                 }
-                None if member.id == own => member,
-                None => Member {
-                    role: Role::Unreachable,
-                    unreachable_at: self.api.peers.failure(MemberId(member.id)),
-                    was_shut_down: self.has_reported_shutdown(&member.name),
-                    ..member
-                },
-            };
+                None if member.id == own => {}
+                None => {
+                    member.role = Role::Unreachable;
+                    member.unreachable_at = self.api.peers.failure(MemberId(member.id));
+                    member.was_shut_down = self.has_reported_shutdown(&member.name);
+                }
+            }
             Probed {
                 member,
                 lan,
@@ -245,49 +231,43 @@ impl HttpServer {
             certificate,
             ..
         } = &self.origin;
-        let (disk_free_bytes, disk_bytes) = data_dir.as_deref().and_then(disk_space).unzip();
+        let mut machine = Machine::new(in_seconds(*started));
+        (machine.disk_free_bytes, machine.disk_bytes) =
+            data_dir.as_deref().and_then(disk_space).unzip();
         let expiries = [
             ("CA", self.api.keyring.identity().ca.expires()),
             ("server", certificate.get().and_then(|own| own.expires())),
         ];
-        let certificates = expiries.into_iter().filter_map(|(name, end)| {
-            Some(Certificate {
-                name: name.into(),
-                expires: end?.rfc3339(),
-            })
-        });
-        let data_dir = data_dir
+        for (name, end) in expiries {
+            let certificate = end.map(|end| Certificate::new(name, in_seconds(end)));
+            machine.certificates.extend(certificate);
+        }
+        machine.data_dir = data_dir
             .as_ref()
             .map(|directory| directory.display().to_string());
-        let budgets = self.api.nodes.budgets.report().into_iter();
         let view = self.replica.view();
-        Machine {
-            started: started.rfc3339(),
-            data_dir,
-            disk_free_bytes,
-            disk_bytes,
-            store_bytes: view.size(None) as u64,
-            store_quota_bytes: Some(store_quota::of(&self.api.options, &view)),
-            certificates: certificates.collect(),
-            budgets: budgets.map(budget_facts).collect(),
-        }
+        machine.store_bytes = view.size(None) as u64;
+        machine.store_quota_bytes = Some(store_quota::of(&self.api.options, &view));
+        let budgets = self.api.nodes.budgets.report();
+        machine.budgets = budgets.iter().map(budget_facts).collect();
+        machine
     }
 }
 
-fn budget_facts(report: Report) -> coracle_why::BudgetUsage {
-    let largest = report.holders.iter().take(HOLDERS_MAX);
-    let holders = largest.map(|holder| coracle_why::Holder {
-        owner: holder.owner.to_string(),
-        amount: holder.amount,
-    });
-    coracle_why::BudgetUsage {
-        resource: report.resource.name.to_owned(),
-        in_bytes: report.resource.unit == Unit::Bytes,
-        limit: report.limit,
-        used: report.used,
-        waiting: report.waiting,
-        holders: holders.collect(),
+fn budget_facts(report: &Report) -> coracle_why::BudgetUsage {
+    let mut usage = coracle_why::BudgetUsage::default();
+    report.resource.name.clone_into(&mut usage.resource);
+    usage.in_bytes = report.resource.unit == Unit::Bytes;
+    usage.limit = report.limit;
+    usage.used = report.used;
+    usage.waiting = report.waiting;
+    for largest in report.holders.iter().take(HOLDERS_MAX) {
+        let mut holder = coracle_why::Holder::default();
+        holder.owner = largest.owner.to_string();
+        holder.amount = largest.amount;
+        usage.holders.push(holder);
     }
+    usage
 }
 
 /// Returns the free and total bytes of the file system that holds a directory.

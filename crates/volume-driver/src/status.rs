@@ -128,24 +128,25 @@ fn volume_record(
             None => state_if_not_running(volume, copy, responses),
         };
         let lag = status.zip(newest);
-        CopyRecord {
-            id: copy.id.0,
-            node: copy.node.clone(),
-            state,
-            lag: lag.map(|(own, newest)| newest.applied.saturating_sub(own.applied)),
-        }
+        let mut record = CopyRecord::default();
+        record.id = copy.id.0;
+        record.node.clone_from(&copy.node);
+        record.state = state;
+        record.lag = lag.map(|(own, newest)| newest.applied.saturating_sub(own.applied));
+        record
     };
-    let copies = placement.copies.iter().map(record_of).collect();
     let capacity = PersistentVolume(&object.value(None)).capacity().units();
-    VolumeRecord {
-        name: name.clone(),
-        claim: object.attribute(attribute::CLAIM).to_owned(),
-        writer: placement.writer_node().map(str::to_owned),
-        capacity: u64::try_from(capacity).unwrap_or(0),
-        used: newest.map(|status| status.used),
-        copies,
-        outage: outage(volume, responses),
-    }
+    let mut record = VolumeRecord::default();
+    record.name.clone_from(name);
+    object
+        .attribute(attribute::CLAIM)
+        .clone_into(&mut record.claim);
+    record.writer = placement.writer_node().map(str::to_owned);
+    record.capacity = u64::try_from(capacity).unwrap_or(0);
+    record.used = newest.map(|status| status.used);
+    record.copies = placement.copies.iter().map(record_of).collect();
+    record.outage = outage(volume, responses);
+    record
 }
 
 /// A node counts as ready if it has responded, because its Node lags by most of a minute.

@@ -1,5 +1,7 @@
 //! The answer to "why?": the cause that the rules of a kind find, with its history and logs.
 
+use std::time::SystemTime;
+
 use coracle_api::resources::PODS;
 use coracle_api::typed::{
     AnyObject, CronJob, Job, Node, PersistentVolumeClaim, Pod, Service, Workload,
@@ -10,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::finding::Finding;
 use crate::incidents::Recorded;
+use crate::time::in_seconds;
 use crate::value::title;
 use crate::{
     AuthorizedView, Incident, claim, crash, history, ingress, node, pod, service, workload,
@@ -35,6 +38,7 @@ const ADVICE_MAX: usize = 2;
 
 /// The health of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Verdict {
     /// The object is working as intended.
     Healthy,
@@ -51,13 +55,15 @@ pub enum Verdict {
 /// Each message is a single line of limited length without control characters. Times are in RFC
 /// 3339 format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Explanation {
     /// The object being explained, such as `pod/web`.
     pub subject: String,
     /// The subject's namespace, or `None` for a node.
     pub namespace: Option<String>,
     /// When the explanation was created.
-    pub now: String,
+    #[serde(with = "crate::time")]
+    pub now: SystemTime,
     /// The subject's health.
     pub verdict: Verdict,
     /// The cause in one sentence. It contains no elapsed times, so it only changes when the facts
@@ -88,6 +94,7 @@ pub struct Explanation {
 
 /// A suggested action.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Advice {
     /// What to do, in words.
     pub text: String,
@@ -97,9 +104,11 @@ pub struct Advice {
 
 /// An entry in a timeline.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct TimelineEntry {
-    /// When it happened, in RFC 3339 format.
-    pub time: String,
+    /// When it happened.
+    #[serde(with = "crate::time")]
+    pub time: SystemTime,
     /// The object that it happened to, such as `pod/web`.
     pub object: String,
     /// What happened.
@@ -110,6 +119,7 @@ pub struct TimelineEntry {
 
 /// The last lines of the log of one container instance, in the subject's namespace.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Log {
     /// The pod's name.
     pub pod: String,
@@ -200,7 +210,7 @@ pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation
     }
     let timeline = history::timeline(view, &involved);
     let namespace = (!key.namespace.is_empty()).then(|| key.namespace.to_string());
-    let now = view.now.rfc3339();
+    let now = in_seconds(view.now);
     let unread = view.unread();
     Ok(Explanation {
         subject,

@@ -20,6 +20,7 @@ use coracle_api::well_known::{
 use coracle_base::{OrderBy as _, Timestamp, human_duration};
 use serde_json::Value;
 
+use crate::time::in_seconds;
 use crate::value::{HasMessage, line, name, namespace, target, title};
 use crate::view::to_json;
 use crate::{Advice, AuthorizedView, TimelineEntry};
@@ -40,7 +41,7 @@ const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 
 fn entry(at: Timestamp, object: &Value, text: &str, warning: bool) -> TimelineEntry {
     TimelineEntry {
-        time: at.rfc3339(),
+        time: in_seconds(at),
         object: title(object),
         text: line(text),
         warning,

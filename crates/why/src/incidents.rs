@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::time::SystemTime;
 
 use coracle_api::events::incident;
 use coracle_api::resources::PODS;
@@ -11,20 +12,24 @@ use coracle_base::{Collect as _, OrderBy as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::time::{in_seconds, relative};
 use crate::value::{HasMessage, line, name, namespace};
 use crate::view::to_json;
-use crate::{AuthorizedView, Log};
+use crate::{AuthorizedView, Log, TimelineEntry};
 
 /// The maximum number of incidents in an explanation. It is as many as one workload keeps.
 const SHOWN_MAX: usize = 20;
 
 /// A crash, an eviction or a failover of one pod, which may have occurred several times.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Incident {
-    /// When it last occurred, in RFC 3339 format.
-    pub time: String,
-    /// When it first occurred, in RFC 3339 format. That may be more than a day ago.
-    pub first: String,
+    /// When it last occurred.
+    #[serde(with = "crate::time")]
+    pub time: SystemTime,
+    /// When it first occurred. That may be more than a day ago.
+    #[serde(with = "crate::time")]
+    pub first: SystemTime,
     /// How often it has occurred since then.
     pub count: u64,
     /// The pod's name. The pod may no longer exist.
@@ -35,6 +40,22 @@ pub struct Incident {
     pub reason: String,
     /// What happened and why, in one sentence.
     pub cause: String,
+}
+
+impl Incident {
+    #[doc(hidden)]
+    pub fn to_entry(&self, now: SystemTime) -> TimelineEntry {
+        let repeats = match self.count {
+            0 | 1 => String::new(),
+            count => format!(" ({count} times, first {})", relative(self.first, now)),
+        };
+        TimelineEntry {
+            time: self.time,
+            object: format!("pod/{} on {}", self.pod, self.node),
+            text: format!("{}{repeats}", self.cause),
+            warning: self.reason != incident::NODE_RESTARTED,
+        }
+    }
 }
 
 /// The Events of some incidents, oldest first.
@@ -103,8 +124,8 @@ impl Recorded {
         let incident = |event: Event<'_>| {
             let time = event.last_timestamp()?;
             Some(Incident {
-                time: time.rfc3339(),
-                first: event.first_timestamp().unwrap_or(time).rfc3339(),
+                time: in_seconds(time),
+                first: in_seconds(event.first_timestamp().unwrap_or(time)),
                 count: event.count().try_into().unwrap_or(1),
                 pod: line(event.related().name()),
                 node: line(annotation(event, incident::NODE)),

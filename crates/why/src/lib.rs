@@ -26,6 +26,8 @@ mod pod;
 mod ports;
 mod service;
 mod survival;
+#[doc(hidden)]
+pub mod time;
 mod untested;
 mod value;
 mod verdicts;
@@ -54,7 +56,6 @@ pub use survival::WorkloadRisk;
 #[doc(hidden)]
 pub use survival::risks_of_stop;
 pub use untested::Untested;
-pub use value::relative;
 #[doc(hidden)]
 pub use value::{line, pluralize};
 pub use verdicts::{ObjectVerdict, Verdicts, verdicts};

@@ -1,7 +1,7 @@
 //! The cluster's members as seen by one of them, the observer: which ones respond, how many more
 //! may fail, and what has changed.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use coracle_base::{human_duration, majority};
 use serde::{Deserialize, Serialize};
@@ -34,6 +34,7 @@ pub enum Role {
 /// A cluster member, as seen by the observer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct Member {
     /// The member's ID. IDs start at 1.
     pub id: u64,
@@ -47,9 +48,10 @@ pub struct Member {
     pub address: Option<String>,
     /// The member's Coracle version, if it was queried and responded.
     pub version: Option<String>,
-    /// When the observer lost contact with the member, in RFC 3339 format. This is also `None` if
+    /// When the observer lost contact with the member. This is also `None` if
     /// the member was already unreachable when the observer started.
-    pub unreachable_since: Option<String>,
+    #[serde(default, with = "crate::time::optional")]
+    pub unreachable_since: Option<SystemTime>,
     /// How many seconds the member's clock is ahead of the observer's (negative if it is behind),
     /// if it was queried and responded.
     pub clock_offset: Option<i64>,
@@ -65,6 +67,25 @@ pub struct Member {
     /// copy of a replicated volume announces that.
     #[serde(default)]
     pub was_shut_down: bool,
+}
+
+impl Member {
+    #[doc(hidden)]
+    pub fn new(id: u64, name: String, role: Role) -> Self {
+        Self {
+            id,
+            name,
+            role,
+            votes: false,
+            address: None,
+            version: None,
+            unreachable_since: None,
+            clock_offset: None,
+            unreachable_at: None,
+            is_separate: false,
+            was_shut_down: false,
+        }
+    }
 }
 
 /// All members of a cluster, as seen by one of them, the observer.

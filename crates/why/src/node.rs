@@ -15,9 +15,10 @@ use coracle_api::{Object, ObjectKey};
 use coracle_base::{Collect as _, Timestamp};
 use coracle_volume::ReplicatedVolume;
 
+use crate::AuthorizedView;
 use crate::finding::Finding;
+use crate::time::{in_seconds, relative};
 use crate::value::{HasMessage, line, shell_safe};
-use crate::{AuthorizedView, relative};
 
 /// The node conditions that indicate a problem when true, each with its remedy.
 const FAULTS: [(&str, &str); 4] = [
@@ -131,7 +132,7 @@ pub(crate) fn outage(view: &AuthorizedView<'_>, name: &str, node: Node<'_>) -> O
     let transition = ready
         .last_transition_time()
         .filter(|_| !ready.is_true())
-        .map(Timestamp::rfc3339);
+        .map(in_seconds);
     // Check the member first, because its loss is noticed long before the node's grace period ends.
     let (finding, since) = if let Some(member) = view.unreachable_member(name) {
         let finding = if member.was_shut_down {
@@ -152,7 +153,7 @@ pub(crate) fn outage(view: &AuthorizedView<'_>, name: &str, node: Node<'_>) -> O
             "If the machine is permanently lost, remove the member.",
             format!("coracle members remove {}", member.id),
         );
-        (finding, member.unreachable_since.clone().or(transition))
+        (finding, member.unreachable_since.or(transition))
     } else if ready.status() == "Unknown" {
         let finding = Finding::failing(format!("Node {name} is lost: it sends no heartbeats."));
         (
@@ -173,7 +174,7 @@ pub(crate) fn outage(view: &AuthorizedView<'_>, name: &str, node: Node<'_>) -> O
     let since = since.map(|since| {
         format!(
             "The cluster detected this {}.",
-            relative(&since, &view.now.rfc3339())
+            relative(since, in_seconds(view.now))
         )
     });
     let finding = since.into_iter().fold(finding, Finding::detail);

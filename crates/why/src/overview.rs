@@ -6,6 +6,7 @@ mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use coracle_api::resources::{
     INGRESSES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES,
@@ -20,6 +21,7 @@ pub use self::backups::{BackupState, Backups};
 pub use self::problems::{Problem, Section};
 pub use self::volumes::{CopyRecord, CopyState, VolumeRecord};
 use crate::explanation::find;
+use crate::time::in_seconds;
 use crate::value::{namespace, title};
 use crate::verdicts::{ABOVE_PODS, EXAMINED_MAX, Examined, unhealthy};
 use crate::view::to_json;
@@ -32,7 +34,7 @@ const PORTS_MAX: usize = 100;
 
 /// A summary of a cluster's health, and the verdict on it.
 ///
-/// A section that could not be read is `None`, and `unread` says why. Times are in RFC 3339 format.
+/// A section that could not be read is `None`, and `unread` says why.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Overview {
@@ -43,11 +45,13 @@ pub struct Overview {
     /// their effects. A risk is no problem, but a section that could not be read is one.
     pub problems: Vec<Problem>,
     /// When the overview was created.
-    pub now: String,
+    #[serde(with = "crate::time")]
+    pub now: SystemTime,
     /// The Coracle version of the responding member.
     pub version: String,
     /// When the cluster was created.
-    pub created: Option<String>,
+    #[serde(default, with = "crate::time::optional")]
+    pub created: Option<SystemTime>,
     /// How clients reach the cluster.
     pub address: ClusterAddress,
     /// The members and their roles.
@@ -97,6 +101,7 @@ pub struct Observations {
 
 /// How clients reach a cluster, whichever of its machines are running.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct ClusterAddress {
     /// The name under `.local`, if the cluster has several machines in a local network.
     pub name: Option<String>,
@@ -109,9 +114,11 @@ pub struct ClusterAddress {
 /// The machine of one member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct Machine {
     /// When the member started.
-    pub started: String,
+    #[serde(with = "crate::time")]
+    pub started: SystemTime,
     /// The data directory, or `None` for an in-memory cluster.
     pub data_dir: Option<String>,
     /// The free space on the data directory's file system, in bytes.
@@ -131,9 +138,26 @@ pub struct Machine {
     pub budgets: Vec<BudgetUsage>,
 }
 
+impl Machine {
+    #[doc(hidden)]
+    pub fn new(started: SystemTime) -> Self {
+        Self {
+            started,
+            data_dir: None,
+            disk_free_bytes: None,
+            disk_bytes: None,
+            store_bytes: 0,
+            store_quota_bytes: None,
+            certificates: Vec::new(),
+            budgets: Vec::new(),
+        }
+    }
+}
+
 /// A machine's budget of one resource.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct BudgetUsage {
     /// What it counts, such as `pull slots`.
     pub resource: String,
@@ -150,7 +174,8 @@ pub struct BudgetUsage {
 }
 
 /// A pod, a claim or another owner that holds a part of a budget.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Holder {
     /// Its kind and its name, such as `pod shop/web-0`.
     pub owner: String,
@@ -160,11 +185,23 @@ pub struct Holder {
 
 /// The expiry of a certificate.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Certificate {
     /// `CA` for the CA certificate, or `server` for the server certificate.
     pub name: String,
-    /// When the certificate expires, in RFC 3339 format.
-    pub expires: String,
+    /// When the certificate expires.
+    #[serde(with = "crate::time")]
+    pub expires: SystemTime,
+}
+
+impl Certificate {
+    #[doc(hidden)]
+    pub fn new(name: &str, expires: SystemTime) -> Self {
+        Self {
+            name: name.to_owned(),
+            expires,
+        }
+    }
 }
 
 /// The health of all objects of a kind.
@@ -326,12 +363,12 @@ fn sections(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) 
     Overview {
         needs_attention: false,
         problems: Vec::new(),
-        now: view.now.rfc3339(),
+        now: in_seconds(view.now),
         version: env!("CARGO_PKG_VERSION").into(),
         created: AnyObject(&system)
             .metadata()
             .creation_timestamp()
-            .map(Timestamp::rfc3339),
+            .map(in_seconds),
         address: observed.address,
         members,
         claim_risks,

@@ -29,6 +29,7 @@ const VOLUMES_MAX: usize = 250;
 
 /// Workloads that would not survive the loss or the stop of one node, for the same reason.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct WorkloadRisk {
     /// The node's name.
     pub node: String,

@@ -92,18 +92,6 @@ pub fn line(text: &str) -> String {
     line
 }
 
-/// Formats `time` relative to `now`, as in `5m ago` or `in 364d`. Both are in RFC 3339 format. If
-/// either is invalid, `time` is returned unparsed.
-pub fn relative(time: &str, now: &str) -> String {
-    match (Timestamp::parse(time), Timestamp::parse(now)) {
-        (Ok(time), Ok(now)) if time > now => {
-            format!("in {}", human_duration(time.saturating_since(now)))
-        }
-        (Ok(time), Ok(now)) => format!("{} ago", human_duration(now.saturating_since(time))),
-        _ => line(time),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

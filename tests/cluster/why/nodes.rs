@@ -49,7 +49,7 @@ async fn a_lost_member_explains_its_pods_also_without_a_majority() {
     assert_eq!(
         (
             lost.role,
-            &*coracle_why::relative(lost.unreachable_since.as_ref().unwrap(), &status.now)
+            &*coracle_why::time::relative(lost.unreachable_since.unwrap(), status.now)
         ),
         (Role::Unreachable, "10s ago")
     );

@@ -231,16 +231,17 @@ impl Schemas {
         for field in fields.iter().filter(|it| !it.attrs.skip_serializing()) {
             let attributes = &field.attrs;
             let name = attributes.name().serialize_name().value.clone();
+            let optional = argument_of("Option", field.ty);
+            let is_time = matches!(optional.unwrap_or(field.ty), Type::Path(it) if last_name(&it.path) == "SystemTime");
             assert!(
-                attributes.serialize_with().is_none(),
-                "{name} in {file} has its own serializer"
+                attributes.serialize_with().is_some() == is_time,
+                "{name} in {file} must have its own serializer exactly if it is a time"
             );
             if attributes.flatten() {
                 let inner = self.find(file, path_of(field.ty));
                 properties.extend(self.properties(&inner));
                 continue;
             }
-            let optional = argument_of("Option", field.ty);
             let may_be_skipped = attributes.skip_serializing_if().is_some();
             properties.push(Property {
                 name,
@@ -273,6 +274,7 @@ impl Schemas {
         let path = path_of(of);
         match last_name(path).as_str() {
             "String" => json!({"type": "string"}),
+            "SystemTime" => json!({"type": "string", "format": "date-time"}),
             "Ipv4Addr" => json!({"type": "string", "format": "ipv4"}),
             "Value" => json!({}),
             "bool" => json!({"type": "boolean"}),

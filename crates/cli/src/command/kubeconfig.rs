@@ -86,11 +86,11 @@ mod tests {
     }
 
     fn cluster() -> ClusterAddress {
-        ClusterAddress {
-            name: Some("coracle-1.local".into()),
-            address: Some("192.0.2.50".into()),
-            holder: Some(1),
-        }
+        let mut cluster = ClusterAddress::default();
+        cluster.name = Some("coracle-1.local".into());
+        cluster.address = Some("192.0.2.50".into());
+        cluster.holder = Some(1);
+        cluster
     }
 
     #[test]

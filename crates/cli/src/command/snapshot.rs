@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use coracle::BackupSummary;
 use coracle::cli::backup::inspect_stream;
-use coracle::cli::{rfc3339, shell_word};
+use coracle::cli::shell_word;
 use coracle_disk::{keep_backup_keys, kept_backup_keys};
 use coracle_routes::table::{GetBackupKey, SaveSnapshot};
 use coracle_routes::types::SnapshotRequest;
+use coracle_why::time::rfc3339;
 
 use crate::args::{BackupKey, ClusterSelector, SnapshotCommand};
 use crate::connection::{self, Connection};

@@ -2,16 +2,17 @@
 //! `coracle version`.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow};
 use coracle::cli::shell_word;
 use coracle_base::human_duration;
 use coracle_routes::table::GetStatus;
 use coracle_routes::types::StatusParameters;
+use coracle_why::time::relative;
 use coracle_why::{
     BackupState, Backups, BudgetUsage, ClusterAddress, HealthSummary, Machine, Members, Overview,
-    Role, Section, UnhealthyObject, VolumeRecord, WorkloadRisk, relative,
+    Role, Section, UnhealthyObject, VolumeRecord, WorkloadRisk,
 };
 use indicatif::HumanBytes;
 
@@ -80,7 +81,6 @@ fn is_short(budget: &BudgetUsage) -> bool {
 
 fn print(connection: &Connection, status: &Status, overview: &Overview) {
     let Overview {
-        now,
         version,
         address,
         nodes,
@@ -96,7 +96,8 @@ fn print(connection: &Connection, status: &Status, overview: &Overview) {
         lines.extend(problems.map(|problem| paint(Tone::Bad, &problem.message)));
         section(&title.to_string(), lines);
     };
-    let created = overview.created.as_ref();
+    let now = overview.now;
+    let created = overview.created;
     let created = created.map(|created| format!(", created {}", relative(created, now)));
     section(
         "Cluster",
@@ -154,7 +155,7 @@ fn print(connection: &Connection, status: &Status, overview: &Overview) {
         section("Budgets", columns(&budgets));
         let expiries = machine.certificates.iter().map(|certificate| {
             let name = &certificate.name;
-            format!("{name} expires {}", relative(&certificate.expires, now))
+            format!("{name} expires {}", relative(certificate.expires, now))
         });
         let expiries = expiries.collect::<Vec<_>>().join(", ");
         with_problems(Section::Certificates, vec![expiries]);
@@ -187,7 +188,7 @@ fn address_lines(cluster: &ClusterAddress, members: Option<&Members>) -> Vec<Str
     shared.chain(cluster.name.clone()).collect()
 }
 
-fn backup_lines(backups: &Backups, now: &str) -> Vec<String> {
+fn backup_lines(backups: &Backups, now: SystemTime) -> Vec<String> {
     let mut lines = Vec::new();
     if backups.state == BackupState::Active {
         lines.push(format!(
@@ -198,7 +199,7 @@ fn backup_lines(backups: &Backups, now: &str) -> Vec<String> {
             backups.keep
         ));
     }
-    if let Some(time) = &backups.last_complete {
+    if let Some(time) = backups.last_complete {
         lines.push(format!("last complete one {}", relative(time, now)));
     } else if backups.state == BackupState::Active {
         lines.push("no complete one yet".to_owned());
@@ -274,15 +275,15 @@ fn section(mut title: &str, lines: impl IntoIterator<Item = String>) {
     }
 }
 
-fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<String> {
+fn member_lines(members: &Members, machine: Option<&Machine>, now: SystemTime) -> Vec<String> {
     let rows = members.items.iter().map(|member| {
-        let remark = match (&member.unreachable_since, machine) {
+        let remark = match (member.unreachable_since, machine) {
             (Some(since), _) if member.was_shut_down => {
                 format!("shut down {}", relative(since, now))
             }
             (Some(since), _) => format!("lost {}", relative(since, now)),
             (None, Some(machine)) if member.id == members.own => {
-                format!("this member, started {}", relative(&machine.started, now))
+                format!("this member, started {}", relative(machine.started, now))
             }
             _ => String::new(),
         };

@@ -1,8 +1,10 @@
 //! `coracle why`: prints a member's explanation of an object's state, starting with the cause.
 
+use std::time::SystemTime;
+
 use anyhow::Result;
-use coracle_api::events::incident::NODE_RESTARTED;
-use coracle_why::{Explanation, Incident, TimelineEntry, Verdict, relative};
+use coracle_why::time::relative;
+use coracle_why::{Explanation, TimelineEntry, Verdict};
 
 use crate::args::Why;
 use crate::connection::{self, Connection, DEFAULT_NAMESPACE};
@@ -48,8 +50,8 @@ pub(super) fn print(explanation: &Explanation) {
     } = explanation;
     let tone = match verdict {
         Verdict::Healthy => Tone::Good,
-        Verdict::Waiting | Verdict::Unknown => Tone::Warning,
         Verdict::Failing => Tone::Bad,
+        _ => Tone::Warning,
     };
     print_line(&paint(tone, cause));
     for detail in details {
@@ -65,12 +67,12 @@ pub(super) fn print(explanation: &Explanation) {
         );
     }
     section("What to do", &steps);
-    let incidents = incidents.iter().map(|incident| entry_of(incident, now));
+    let incidents = incidents.iter().map(|incident| incident.to_entry(*now));
     section(
         "In the last day",
-        &history(&incidents.collect::<Vec<_>>(), now),
+        &history(&incidents.collect::<Vec<_>>(), *now),
     );
-    section("What changed", &history(changes, now));
+    section("What changed", &history(changes, *now));
     for log in logs {
         section(
             &format!(
@@ -81,22 +83,9 @@ pub(super) fn print(explanation: &Explanation) {
         );
     }
     if *verdict != Verdict::Healthy {
-        section("Timeline", &history(timeline, now));
+        section("Timeline", &history(timeline, *now));
     }
     section("Not read", unread);
-}
-
-fn entry_of(incident: &Incident, now: &str) -> TimelineEntry {
-    let repeats = match incident.count {
-        0 | 1 => String::new(),
-        count => format!(" ({count} times, first {})", relative(&incident.first, now)),
-    };
-    TimelineEntry {
-        time: incident.time.clone(),
-        object: format!("pod/{} on {}", incident.pod, incident.node),
-        text: format!("{}{repeats}", incident.cause),
-        warning: incident.reason != NODE_RESTARTED,
-    }
 }
 
 fn section(title: &str, lines: &[String]) {
@@ -111,12 +100,12 @@ fn section(title: &str, lines: &[String]) {
 
 /// Formats a timeline. Pod names are long, so an object is named only when it differs from the
 /// previous line's.
-fn history(entries: &[TimelineEntry], now: &str) -> Vec<String> {
+fn history(entries: &[TimelineEntry], now: SystemTime) -> Vec<String> {
     let mut lines = Vec::new();
     for run in entries.chunk_by(|one, next| one.object == next.object) {
         lines.push(run[0].object.clone());
         lines.extend(run.iter().map(|entry| {
-            let line = format!("{:>11}  {}", relative(&entry.time, now), entry.text);
+            let line = format!("{:>11}  {}", relative(entry.time, now), entry.text);
             if entry.warning {
                 paint(Tone::Warning, &line)
             } else {

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use coracle_api::cluster::images::{ClusterImage, IMAGES, namespace_of_image};
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS};
@@ -26,8 +27,7 @@ use crate::volumes::archive;
 /// Everything that a verified backup has of one namespace.
 #[derive(Debug)]
 pub struct SavedNamespace {
-    /// In RFC 3339 format.
-    pub saved_at: String,
+    pub saved_at: SystemTime,
     pub namespace: SavedObject,
     /// All objects that the API serves, except for claims.
     pub objects: Vec<SavedObject>,
@@ -121,7 +121,7 @@ impl SavedNamespace {
         let values = coracle_key_value::stored_values(&view, name)
             .map_err(|source| unusable(file, source))?;
         Ok(Self {
-            saved_at: crate::time::rfc3339(summary.saved_at),
+            saved_at: summary.saved_at,
             namespace,
             objects,
             claims,

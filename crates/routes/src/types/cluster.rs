@@ -1,5 +1,7 @@
 //! Manifests, health, settings, backups and faults.
 
+use std::time::SystemTime;
+
 use coracle_api::cluster::settings::PodSecurityLevel;
 pub use coracle_why::ClusterAddress;
 use serde::{Deserialize, Serialize};
@@ -152,12 +154,13 @@ pub struct RestoreParameters {
 }
 
 /// What the restore of a namespace has done, and what it has left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct RestoredNamespace {
-    /// When the backup was saved, in RFC 3339 format.
-    pub saved_at: String,
+    /// When the backup was saved.
+    #[serde(with = "coracle_why::time")]
+    pub saved_at: SystemTime,
     /// The number of objects that were created or replaced.
     pub objects: usize,
     /// The number of images that were imported.
@@ -178,6 +181,25 @@ pub struct RestoredNamespace {
     pub newer_files: Vec<NewerFiles>,
     /// Other things to know, such as that a node did not list its kept files.
     pub warnings: Vec<String>,
+}
+
+impl RestoredNamespace {
+    #[doc(hidden)]
+    pub fn new(saved_at: SystemTime) -> Self {
+        Self {
+            saved_at,
+            objects: 0,
+            images: 0,
+            keys: 0,
+            claims: 0,
+            conflicts: Vec::new(),
+            finished: Vec::new(),
+            left_out: Vec::new(),
+            missing: Vec::new(),
+            newer_files: Vec::new(),
+            warnings: Vec::new(),
+        }
+    }
 }
 
 /// Kept files that may have writes which a backup lacks.

@@ -315,9 +315,12 @@ impl<'a> Caller<'a> {
             .map(|log| timeout(WAIT, self.lines(&key.namespace, log)))
             .collect();
         let read = futures_util::future::join_all(reading).await;
-        for (log, lines) in draft.wanted.into_iter().zip(read) {
+        for (mut log, lines) in draft.wanted.into_iter().zip(read) {
             match lines.unwrap_or(Err(LogError::NoResponse)) {
-                Ok(lines) => logs.push(Log { lines, ..log }),
+                Ok(lines) => {
+                    log.lines = lines;
+                    logs.push(log);
+                }
                 Err(error) => unread = Some(format!("logs of pod/{}: {error}", log.pod)),
             }
         }

@@ -12,7 +12,7 @@ use coracle_api::json::{items, text};
 use coracle_api::resources::{NAMESPACES, SERVICE_ACCOUNTS};
 use coracle_api::typed::{AnyObject, Node, ObjectList, PersistentVolumeClaim};
 use coracle_api::{ObjectKey, Reason, Status};
-use coracle_base::{OrderBy as _, Timestamp};
+use coracle_base::OrderBy as _;
 use coracle_engine::recovery::namespace::objects::{self, Stage, title};
 use coracle_engine::recovery::namespace::{
     Action, ClaimStep, Contents, Existing, ObjectStep, Plan, PresentValue, SavedImage, SavedObject,
@@ -130,7 +130,7 @@ impl<'a> NamespaceRestore<'a> {
                 Existing::Replace => "restore it again",
                 _ => "continue with `--existing keep`",
             };
-            let mut report = RestoredNamespace::default();
+            let mut report = RestoredNamespace::new(saved.saved_at);
             report.missing.extend(plan.missing.iter().cloned());
             let steps = plan.objects();
             let first_workload = steps.partition_point(|step| step.stage < Stage::Workloads);
@@ -169,7 +169,6 @@ impl<'a> NamespaceRestore<'a> {
             report.conflicts.extend(plan.conflicts);
             report.finished = plan.finished;
             report.left_out = saved.left_out;
-            report.saved_at = saved.saved_at;
             Ok(report)
         })
     }
@@ -351,7 +350,7 @@ impl Target<'_> {
             let warning = format!("cannot list the kept files of node {node}: {reason}");
             report.warnings.push(warning);
         }
-        let saved_at = Timestamp::parse(&saved.saved_at).unwrap_or(Timestamp::EPOCH);
+        let saved_at = coracle_why::time::timestamp(saved.saved_at);
         for version in &inventory.versions {
             let files = version.files();
             if files.is_newer_than_backup(self.namespace, saved_at) {

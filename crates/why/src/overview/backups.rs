@@ -1,6 +1,6 @@
 //! The cluster's scheduled backups, and what is wrong with them.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,7 @@ const OVERDUE_MIN: Duration = Duration::from_mins(5);
 /// The cluster's backup schedule, and its latest outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct Backups {
     /// Whether a member is responsible for the schedule.
     pub state: BackupState,
@@ -20,20 +21,40 @@ pub struct Backups {
     pub member: String,
     /// The absolute path of the directory on that member's machine.
     pub directory: String,
-    /// When the schedule was given to that member and directory, in RFC 3339 format.
-    pub since: String,
+    /// When the schedule was given to that member and directory.
+    #[serde(with = "crate::time")]
+    pub since: SystemTime,
     /// The time between backups, in seconds.
     pub every_seconds: u64,
     /// How many complete backups are kept.
     pub keep: u64,
-    /// When the newest complete backup in the directory was started, in RFC 3339 format.
-    pub last_complete: Option<String>,
+    /// When the newest complete backup in the directory was started.
+    #[serde(default, with = "crate::time::optional")]
+    pub last_complete: Option<SystemTime>,
     /// Why the last attempt gave no complete backup, or did not remove the old ones.
     pub failure: Option<String>,
     /// The path, on the member's machine, of the key that opens the backups.
     pub key_file: Option<String>,
     /// The data that workloads keep outside Coracle, and that no backup has.
     pub left_out: Option<String>,
+}
+
+impl Backups {
+    #[doc(hidden)]
+    pub fn new(state: BackupState, since: SystemTime) -> Self {
+        Self {
+            state,
+            member: String::new(),
+            directory: String::new(),
+            since,
+            every_seconds: 0,
+            keep: 0,
+            last_complete: None,
+            failure: None,
+            key_file: None,
+            left_out: None,
+        }
+    }
 }
 
 /// Whether a member is responsible for the backup schedule.
@@ -83,11 +104,11 @@ impl Backups {
     fn is_overdue(&self, now: Timestamp) -> bool {
         let every = Duration::from_secs(self.every_seconds);
         // The first backup is due at once, and any other after an interval.
-        let (start, allowed) = match &self.last_complete {
+        let (start, allowed) = match self.last_complete {
             Some(last) => (last, every.saturating_mul(2)),
-            None => (&self.since, every),
+            None => (self.since, every),
         };
-        let age = Timestamp::parse(start).map_or(Duration::MAX, |it| now.saturating_since(it));
+        let age = now.saturating_since(crate::time::timestamp(start));
         age > allowed.max(OVERDUE_MIN)
     }
 }
@@ -95,6 +116,7 @@ impl Backups {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::time::in_seconds;
 
     #[test]
     fn a_member_that_reports_nothing_is_noticed_after_a_missed_interval() {
@@ -103,7 +125,7 @@ mod tests {
             state: BackupState::Active,
             member: "desk".into(),
             directory: "/nas".into(),
-            since: hour(0).rfc3339(),
+            since: in_seconds(hour(0)),
             every_seconds: 12 * 3600,
             keep: 5,
             last_complete: None,
@@ -115,7 +137,7 @@ mod tests {
         assert!(backups.problems(hour(1)).is_empty());
         assert_eq!(backups.problems(hour(13)), overdue);
 
-        backups.last_complete = Some(hour(12).rfc3339());
+        backups.last_complete = Some(in_seconds(hour(12)));
         assert!(backups.problems(hour(35)).is_empty());
         assert_eq!(backups.problems(hour(37)), overdue);
     }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 /// A replicated volume and its copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct VolumeRecord {
     /// The name of the PersistentVolume.
     pub name: String,
@@ -25,6 +26,7 @@ pub struct VolumeRecord {
 /// One copy of a replicated volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct CopyRecord {
     /// The copy's ID in the volume's Raft group.
     pub id: u64,
@@ -39,6 +41,7 @@ pub struct CopyRecord {
 
 /// What a copy of a replicated volume is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum CopyState {
     /// It votes, and leads the volume's Raft group.
     Leader,

@@ -47,7 +47,7 @@ impl Program {
         };
         if let Some(build) = Build::at(file) {
             let directory = build.context.canonicalize()?;
-            let contents = Contents::Container(build.run().await?);
+            let contents = Contents::Container(Box::new(build.run().await?));
             return Ok(program(&directory.to_string_lossy(), contents));
         }
         let Some(packed) = image::packed(file).await? else {
@@ -65,7 +65,7 @@ impl Program {
         Self {
             name: name_of(name),
             file: name.into(),
-            contents: Contents::Container(image),
+            contents: Contents::Container(Box::new(image)),
         }
     }
 

@@ -532,7 +532,7 @@ mod tests {
     /// Looks at a waiting pod every second for an hour, and returns the minute in which it gives up.
     async fn gives_up(patience: &mut Patience, reason: &str) -> Option<u64> {
         let explanation = json!({
-            "subject": "job/task", "now": "", "verdict": Verdict::Waiting, "cause": "It waits.",
+            "subject": "job/task", "now": "2027-01-01T00:00:00Z", "verdict": Verdict::Waiting, "cause": "It waits.",
             "details": [], "advice": [], "changes": [], "timeline": [], "logs": [], "unread": [],
         });
         let explanation = serde_json::from_value(explanation).unwrap();

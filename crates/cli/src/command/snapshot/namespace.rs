@@ -59,7 +59,7 @@ pub(super) async fn restore(
     check_is_complete(name, &report)?;
     print_line(&format!(
         "The namespace {name} is restored from the backup of {}: {}, {}, {} and {}.",
-        report.saved_at,
+        coracle_why::time::rfc3339(report.saved_at),
         pluralize(report.objects, "object"),
         pluralize(report.images, "image"),
         pluralize(report.keys, "key"),

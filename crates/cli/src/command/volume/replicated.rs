@@ -123,7 +123,7 @@ fn describe(volume: &VolumeRecord, copy: &CopyRecord) -> String {
         CopyState::Standby => "standby",
         CopyState::Stalled => "stalled",
         _ if volume.writer.as_ref() == Some(&copy.node) => "writer",
-        CopyState::Leader | CopyState::Follower => "follower",
+        _ => "follower",
     }
     .to_owned();
     if let Some(lag) = copy.lag {

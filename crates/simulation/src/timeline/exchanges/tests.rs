@@ -119,7 +119,7 @@ fn an_excerpt_has_the_retry_of_a_lost_response_even_if_its_body_has_changed() {
         ];
         std::iter::repeat_n(visit, count).flatten()
     };
-    let mut messages = Vec::from_iter(visits(100));
+    let mut messages: Vec<_> = visits(100).collect();
     messages.push(to_server(1, "POST /charge HTTP/1.1\r\n\r\nkey 1"));
     messages.push(lost(to_client(1, OK)));
     messages.extend(visits(20));
@@ -141,7 +141,7 @@ fn an_excerpt_has_the_retry_of_a_lost_response_even_if_its_body_has_changed() {
         "reset connections between web and db",
     ];
     assert_eq!(
-        Vec::from_iter(lines.iter().filter(is_of_interest)),
+        lines.iter().filter(is_of_interest).collect::<Vec<_>>(),
         expected
     );
 }
