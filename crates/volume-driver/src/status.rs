@@ -137,7 +137,7 @@ fn volume_record(
     };
     let capacity = PersistentVolume(&object.value(None)).capacity().units();
     let mut record = VolumeRecord::default();
-    record.name.clone_from(name);
+    record.name.clone_from(&name);
     object
         .attribute(attribute::CLAIM)
         .clone_into(&mut record.claim);

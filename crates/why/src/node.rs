@@ -12,7 +12,7 @@ use coracle_api::well_known::{
 };
 use coracle_api::workload::pod::{is_declared, is_terminal};
 use coracle_api::{Object, ObjectKey};
-use coracle_base::{Collect as _, Timestamp};
+use coracle_base::Collect as _;
 use coracle_volume::ReplicatedVolume;
 
 use crate::AuthorizedView;

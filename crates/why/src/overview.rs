@@ -13,7 +13,7 @@ use coracle_api::resources::{
 };
 use coracle_api::typed::{AnyObject, Service};
 use coracle_api::{Fields, Object, ObjectKey};
-use coracle_base::{OrderBy as _, Timestamp};
+use coracle_base::OrderBy as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -52,7 +52,6 @@ pub mod optional {
     #[derive(Deserialize)]
     struct Present(#[serde(with = "super")] SystemTime);
 
-    #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
     pub fn serialize<S: Serializer>(
         time: &Option<SystemTime>,
         serializer: S,

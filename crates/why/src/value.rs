@@ -1,7 +1,6 @@
 //! Names objects in sentences and commands, and makes untrusted text safe for a terminal.
 
 use coracle_api::typed::{self, AnyObject, StringMap};
-use coracle_base::{Timestamp, human_duration};
 use serde_json::Value;
 
 /// The maximum number of characters in a sentence or a log line.

@@ -4,7 +4,6 @@ use coracle_test_targets::needs_wasm_targets;
 use tokio::time::sleep;
 
 use super::*;
-use crate::support::requests::SendRequest as _;
 
 const WEB: &str = "/apis/apps/v1/namespaces/default/deployments/web";
 
