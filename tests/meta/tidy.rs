@@ -141,7 +141,12 @@ pub(crate) fn production_code() -> impl Iterator<Item = (String, String)> {
     let is_production = |path: &String| path.starts_with("crates/") && !is_test(path);
     sources().into_iter().filter(is_production).map(|path| {
         let mut code = read(&path);
-        code.truncate(code.find("#[cfg(test)]\nmod tests").unwrap_or(code.len()));
+        let starts = [
+            "#[cfg(test)]\nmod tests",
+            "#[cfg(test)]\npub(super) mod tests {",
+        ];
+        let tests = starts.into_iter().find_map(|start| code.find(start));
+        code.truncate(tests.unwrap_or(code.len()));
         (path, code)
     })
 }
