@@ -1,5 +1,6 @@
 //! The binary's everyday commands, and its dashboard.
 
+pub(crate) mod advice;
 pub(crate) mod cli;
 pub(crate) mod compose;
 pub(crate) mod dashboard;
@@ -11,6 +12,7 @@ pub(crate) mod starts;
 pub(crate) mod verdict;
 
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
+    advice::TESTS,
     cli::TESTS,
     compose::TESTS,
     dashboard::TESTS,

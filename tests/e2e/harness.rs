@@ -2,9 +2,11 @@
 //! conditions.
 
 mod address;
+mod advice;
 mod browser;
 mod cgroup;
 mod cluster;
+mod commands;
 mod concurrency;
 mod docker;
 mod embedded;
@@ -31,6 +33,7 @@ mod user;
 mod wait;
 
 pub(crate) use address::Address;
+pub(crate) use advice::Advice;
 pub(crate) use browser::{Browser, isolate_network};
 pub(crate) use cgroup::MemoryCgroup;
 pub(crate) use cluster::{Cluster, Options};

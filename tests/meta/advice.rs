@@ -8,6 +8,7 @@
 mod commands;
 
 use std::collections::BTreeSet;
+use std::process::Command;
 
 use proc_macro2::{TokenStream, TokenTree};
 
@@ -17,8 +18,27 @@ use commands::{command_at, commands_in};
 const LIST: &str = "tests/meta/unfollowed.txt";
 /// The heading of the commands that a test follows from some other message.
 const ELSEWHERE: &str = "# A test follows the same command from another message.";
+/// The heading of the texts that only look like a command to run.
+const NOT_ADVICE: &str = "# The text names or describes a command, or only resembles one.";
+/// The only subcommand or verb that no test follows from any message. It needs systemd or launchd.
+const UNTESTED: &str = "coracle service";
 /// How many of a command's words say what it does, as in `coracle volume restore`.
 const WORDS_MAX: usize = 3;
+
+/// Returns a command without its arguments and options.
+fn name_of(command: &str) -> String {
+    let is_fixed = |word: &&str| {
+        word.starts_with(|c: char| c.is_ascii_lowercase())
+            && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
+    };
+    let words = command.split([' ', '{']).take_while(is_fixed);
+    let words: Vec<&str> = words.take(WORDS_MAX).collect();
+    match words[..] {
+        // The third word of these is a kind.
+        ["kubectl", verb, _] if verb != "rollout" => format!("kubectl {verb}"),
+        _ => words.join(" "),
+    }
+}
 
 /// A command in the source.
 struct Site {
@@ -28,14 +48,18 @@ struct Site {
 }
 
 impl Site {
-    /// The command without its arguments and options.
     fn name(&self) -> String {
-        let is_fixed = |word: &&str| {
-            word.starts_with(|c: char| c.is_ascii_lowercase())
-                && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
-        };
-        let words = self.command.split([' ', '{']).take_while(is_fixed);
-        words.take(WORDS_MAX).collect::<Vec<_>>().join(" ")
+        name_of(&self.command)
+    }
+
+    /// The program and its first word, if the program is `coracle` or kubectl.
+    fn verb(&self) -> Option<String> {
+        let name = self.name();
+        let words: Vec<&str> = name.split(' ').collect();
+        match words[..] {
+            [program @ ("coracle" | "kubectl"), verb, ..] => Some(format!("{program} {verb}")),
+            _ => None,
+        }
     }
 
     fn row(&self) -> String {
@@ -72,7 +96,7 @@ fn literals(code: TokenStream) -> Vec<String> {
     found
 }
 
-/// Returns the last argument of each call of `Advice::at` or `Advice::of`.
+/// Returns the last argument of each call of `Advice::at` or `Advice::awaited`.
 fn followed_words(code: TokenStream) -> Vec<String> {
     let mut found = Vec::new();
     let mut path = String::new();
@@ -81,7 +105,7 @@ fn followed_words(code: TokenStream) -> Vec<String> {
             path += &token.to_string();
             continue;
         };
-        if ["Advice::at", "Advice::of"]
+        if ["Advice::at", "Advice::awaited"]
             .iter()
             .any(|it| path.ends_with(it))
         {
@@ -121,8 +145,12 @@ fn sites() -> Vec<Site> {
     }
     let mut unclear = Vec::new();
     for (words, matches) in followed.iter().zip(matches) {
-        if let [index] = matches[..] {
-            sites[index].is_followed = true;
+        // Messages with the same words need a call each.
+        let calls = followed.iter().filter(|other| *other == words).count();
+        if (1..=calls).contains(&matches.len()) {
+            for index in matches {
+                sites[index].is_followed = true;
+            }
         } else {
             let rows: Vec<String> = matches.iter().map(|index| sites[*index].row()).collect();
             unclear.push(format!("{words:?} leads to {rows:?}"));
@@ -136,6 +164,29 @@ fn sites() -> Vec<Site> {
     sites
 }
 
+/// A row of the list, and the heading above it.
+struct Excuse {
+    row: String,
+    reason: String,
+}
+
+fn excuses() -> Vec<Excuse> {
+    let mut reason = "";
+    let mut found = Vec::new();
+    let list = read(LIST);
+    for row in list.lines().filter(|row| !row.is_empty()) {
+        if row.starts_with('#') {
+            reason = row;
+        } else {
+            found.push(Excuse {
+                row: row.to_owned(),
+                reason: reason.to_owned(),
+            });
+        }
+    }
+    found
+}
+
 #[test]
 fn a_test_follows_each_advised_command_or_the_list_says_why_not() {
     let sites = sites();
@@ -147,19 +198,20 @@ fn a_test_follows_each_advised_command_or_the_list_says_why_not() {
     let (followed, mut others): (Vec<Site>, Vec<Site>) =
         sites.into_iter().partition(|site| site.is_followed);
     let names: BTreeSet<String> = followed.iter().map(Site::name).collect();
-    let list = read(LIST);
-    let mut heading = "";
+    let verbs: BTreeSet<String> = followed.iter().filter_map(Site::verb).collect();
     let mut wrong = Vec::new();
-    for row in list.lines().filter(|row| !row.is_empty()) {
-        if row.starts_with('#') {
-            heading = row;
-        } else if let Some(index) = others.iter().position(|site| site.row() == row) {
-            let name = others.remove(index).name();
-            if heading == ELSEWHERE && !names.contains(&name) {
-                wrong.push(format!("no test follows `{name}` from any message: {row}"));
-            }
-        } else {
+    for Excuse { row, reason } in excuses() {
+        let Some(index) = others.iter().position(|site| site.row() == row) else {
             wrong.push(format!("delete from {LIST}: {row}"));
+            continue;
+        };
+        let site = others.remove(index);
+        let lacks_name = reason == ELSEWHERE && !names.contains(&site.name());
+        let lacks_verb = site
+            .verb()
+            .is_some_and(|verb| verb != UNTESTED && !verbs.contains(&verb));
+        if lacks_name || lacks_verb && reason != NOT_ADVICE {
+            wrong.push(format!("no test follows this from any message: {row}"));
         }
     }
     for site in others {
@@ -170,4 +222,43 @@ fn a_test_follows_each_advised_command_or_the_list_says_why_not() {
         ));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Returns the help of a command such as `coracle volume restore`, if the binary has it.
+fn help(name: &str) -> Option<String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_coracle-under-test"))
+        .args(name.split(' ').skip(1))
+        .arg("--help")
+        .output()
+        .expect("the binary runs");
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[test]
+fn each_advised_coracle_command_has_a_real_subcommand_and_real_options() {
+    let mut excuses = excuses();
+    excuses.retain(|excuse| excuse.reason == NOT_ADVICE);
+    let mut wrong = Vec::new();
+    for site in sites() {
+        let is_advice = excuses.iter().all(|excuse| excuse.row != site.row());
+        if !is_advice || !site.command.starts_with("coracle ") {
+            continue;
+        }
+        for command in site.command.split(" && ") {
+            let mut options = command
+                .split([' ', '{'])
+                .filter(|word| word.starts_with('-') && *word != "-");
+            let is_real = help(&name_of(command)).is_some_and(|help| {
+                let words: Vec<&str> = help.split([' ', ',', '[', '\n']).collect();
+                options.all(|option| words.contains(&option))
+            });
+            if !is_real {
+                wrong.push(format!("{}: {command}", site.file));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "the binary lacks:\n{}", wrong.join("\n"));
 }

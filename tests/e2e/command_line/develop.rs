@@ -10,7 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::harness::{
-    Cluster, CommandOutput, Guest, Http, Token, eventually, http_get, program, sockets_program,
+    Advice, Cluster, CommandOutput, Guest, Http, Token, eventually, http_get, program,
+    sockets_program,
 };
 use crate::tests;
 
@@ -103,7 +104,9 @@ fn a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images() {
         "{logs}"
     );
 
-    coracle("delete web").ok();
+    Advice::at(&again, "Remove it with: coracle delete")
+        .run(&cluster)
+        .ok();
     assert!(coracle("list").ok().starts_with("No workloads"));
     assert!(!coracle("image ls").ok().contains("coracle.local/web:"));
     assert!(coracle("delete web").fails().contains("web was not found"));

@@ -10,7 +10,7 @@ use coracle_api::json::items;
 use serde_json::json;
 
 use crate::harness::{
-    Cluster, CommandOutput, Guest, Options, eventually, finish, http_get, machines, program,
+    Advice, Cluster, CommandOutput, Guest, Options, eventually, finish, http_get, machines, program,
 };
 use crate::tests;
 
@@ -332,6 +332,10 @@ fn run_refuses_the_options_that_an_existing_claim_would_not_get() {
         assert_has(&error, "coracle volume convert");
     }
     assert_has(&run("--job --volume-size 2Gi").fails(), "does not resize");
+
+    let error = run("--job --volume-class replicated").fails();
+    let convert = Advice::at(&error, "leave out --volume-class, and use");
+    convert.with(&cluster.names("pvc")[0]).run(&cluster).ok();
 }
 
 #[track_caller]

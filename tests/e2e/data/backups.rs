@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::kept_files::{local_claim, until_kept};
 use crate::harness::machines::{self, token};
-use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, program};
+use crate::harness::{Advice, Cluster, CommandOutput, Notes, Options, eventually, program};
 use crate::tests;
 
 tests! {
@@ -91,15 +91,6 @@ fn check_has(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in: {text}");
 }
 
-/// Returns the arguments of the command that follows `words` in some output.
-#[track_caller]
-fn advice<'a>(output: &'a str, words: &str) -> &'a str {
-    let (_, rest) = output
-        .split_once(&format!("{words}: coracle "))
-        .expect(output);
-    rest.lines().next().unwrap_or_default()
-}
-
 fn deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes() {
     let cluster = cluster_on_node_a();
     let classes = ["local", "replicated"];
@@ -127,7 +118,9 @@ fn deleted_workloads_come_back_with_their_images_and_the_files_of_both_classes()
     until_served(&["monday", "tuesday"]);
     let replaced = run(&cluster, &format!("{restore} --existing replace")).ok();
     until_served(&["monday"]);
-    run(&cluster, advice(&replaced, "To undo the changes")).ok();
+    Advice::at(&replaced, "To undo the changes")
+        .run(&cluster)
+        .ok();
     until_served(&["monday", "tuesday"]);
 }
 
@@ -143,7 +136,9 @@ fn the_restore_of_a_namespace_offers_the_kept_files_that_are_newer_than_its_back
 
     let restored = run(&cluster, "snapshot restore a.backup -n shop").ok();
     assert!(!sql("SELECT * FROM orders").ok().contains("kettle"));
-    run(&cluster, advice(&restored, "To use them instead")).ok();
+    Advice::at(&restored, "To use them instead")
+        .run(&cluster)
+        .ok();
     check_has(&sql("SELECT * FROM orders").ok(), "kettle");
 }
 
@@ -209,10 +204,10 @@ fn a_deleted_namespace_comes_back_with_its_secrets_keys_and_database() {
 
     // The undo does not depend on the files that the node keeps.
     run(&cluster, "volume purge --all --yes").ok();
-    let undo = advice(&replaced, "To undo the changes");
-    run(&cluster, undo).ok();
+    let undo = Advice::at(&replaced, "To undo the changes");
+    undo.run(&cluster).ok();
     check_has(&orders(), "kettle");
-    let saved = undo.split(' ').nth(2).unwrap();
+    let saved = undo.arguments()[2];
     let contents = run(&cluster, &format!("snapshot inspect {saved}")).ok();
     assert!(!contents.contains("default/unrelated"), "{contents}");
     assert_eq!(cart(), "coffee");
@@ -414,9 +409,8 @@ fn a_restore_drill_leaves_the_scheduled_backups_of_the_real_cluster_alone() {
     check_has(&status, "No backups are being made");
     assert_eq!(complete_backups(&directory), originals);
 
-    let (_, advice) = status.split_once("directory: coracle ").unwrap();
-    let advice = advice.lines().next().unwrap();
-    run(&drill, &advice.replace("DIR", &nas.to_string())).ok();
+    let resume = Advice::at(&status, "run on the machine that has their directory");
+    resume.fill("DIR", &nas.to_string()).run(&drill).ok();
     let status = until_status_has(&drill, "last complete one");
     assert!(!status.stderr.contains("Backups"), "{status:?}");
     let names = complete_backups(&directory);

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use crate::command_line::diagnosis::until_failing;
-use crate::harness::{Cluster, CommandOutput, Notes, Options, eventually, machines};
+use crate::harness::{Advice, Cluster, CommandOutput, Notes, Options, eventually, machines};
 use crate::membership::workers::worker;
 use crate::tests;
 
@@ -142,9 +142,9 @@ fn a_database_that_is_deleted_in_use_outlasts_its_pods_and_can_be_kept() {
     until_failing(&a, "is waiting for deployment/app");
     until_row(&a, DATABASE, "tea");
     let restore = || run(&a, &format!("volume restore {DATABASE}"));
-    assert!(restore().fails().contains("coracle volume cancel"));
+    let cancel = Advice::at(&restore().fails(), "but still has its files; to keep them");
 
-    run(&a, &format!("volume cancel {DATABASE}")).ok();
+    cancel.run(&a).ok();
     assert!(!run(&a, "status").ok().contains("deletion"));
     until_row(&a, DATABASE, "tea");
 

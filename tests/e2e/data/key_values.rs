@@ -4,7 +4,8 @@
 use expect_test::expect;
 use serde_json::{Value, json};
 
-use crate::harness::{Embedded, Redis, User, eventually, test_guest, unique};
+use crate::command_line::develop::until_contains;
+use crate::harness::{Advice, Embedded, Redis, User, eventually, test_guest, unique};
 use crate::tests;
 
 tests! {
@@ -14,6 +15,7 @@ tests! {
     a_secret_can_only_name_servers_that_its_pod_may_reach: [WasmTargets, Program("redis-server")],
     deployments_under_the_default_account_share_keys_only_by_choice: [WasmTargets],
     a_user_lists_reads_writes_and_clears_keys_as_roles_allow: [Kubectl],
+    keys_are_taken_along_to_another_account_as_the_error_advises: [WasmTargets],
 }
 
 const SERVER: &str = "coracle.dev/key-value-server";
@@ -358,4 +360,25 @@ fn a_user_lists_reads_writes_and_clears_keys_as_roles_allow() {
     assert!(kv("clear call").fails().contains("pass --yes"));
     assert_eq!(kv("clear call --yes").ok(), "Keys deleted: 1\n");
     assert_eq!(kv("list").ok(), "");
+}
+
+fn keys_are_taken_along_to_another_account_as_the_error_advises() {
+    let cluster = Embedded::with(|builder, _| with_keys(builder));
+    cluster
+        .coracle(&["kv", "set", "deployment.shop:stock", "tea", "7"])
+        .ok();
+    cluster.create("serviceaccount/shop", json!({}));
+    let labels = json!({"app": "shop"});
+    let spec = json!({"serviceAccountName": "shop", "containers": containers("stock get tea")});
+    let template = json!({"metadata": {"labels": labels}, "spec": spec});
+    let spec = json!({"selector": {"matchLabels": labels}, "template": template});
+    cluster.create("deployment/shop", json!({"spec": spec}));
+
+    let logs = || cluster.coracle(&["logs", "shop"]).stdout;
+    let list = Advice::awaited(logs, "To take the keys along");
+    assert!(list.run(&cluster).ok().contains("tea"));
+    let set = Advice::awaited(logs, "` with `coracle kv set");
+    set.fill("KEY", "tea").fill("VALUE", "7").run(&cluster).ok();
+    cluster.delete("pods");
+    until_contains(r#"get tea Ok(Some("7"))"#, logs);
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Notes, Options, eventually, finish, machines};
+use crate::harness::{Advice, Cluster, Notes, Options, eventually, finish, machines};
 use crate::tests;
 
 tests! {
@@ -161,17 +161,13 @@ fn a_database_whose_only_copy_is_damaged_is_exported_without_its_cluster() {
     bytes[560] ^= 1;
     fs::write(&log, &bytes).unwrap();
     a.start(&[]);
-    eventually("`why` names the command", || {
-        let said = a.coracle(&["why", "pvc/orders"]).stdout;
-        said.contains("coracle volume export orders")
-            .then_some(())
-            .ok_or(said)
-    });
+    let why = || a.coracle(&["why", "pvc/orders"]).stdout;
+    let advice = Advice::awaited(why, "and save the files there");
     a.kill();
 
-    export(&a, "all.tar").ok();
-    assert_eq!(exported_items(&a, "all.tar"), "[('tea',)]\n");
-    assert!(export(&a, "all.tar").fails().contains("already exists"));
+    advice.with(&data_dir).run(&a).ok();
+    assert_eq!(exported_items(&a, "files.tar"), "[('tea',)]\n");
+    assert!(export(&a, "files.tar").fails().contains("already exists"));
     assert!(fs::read(&log).unwrap() == bytes, "the copy has changed");
 
     let last_written = bytes.iter().rposition(|byte| *byte != 0).unwrap();

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, Notes, Options, eventually, eventually_within, machines, program};
+use crate::harness::{
+    Advice, Cluster, Notes, Options, eventually, eventually_within, machines, program,
+};
 use crate::tests;
 
 tests! {
@@ -253,7 +255,11 @@ fn a_claim_without_a_majority_is_revived_from_its_last_copy() {
     a.kill();
     std::fs::remove_dir_all(a.data_dir().join("replicated")).unwrap();
     a.start(&[]);
-    until_printed(&a, &["why", "pvc/notes"], "coracle volume revive notes");
+    let why = || a.coracle(&["why", "pvc/notes"]).stdout;
+    let revive = Advice::awaited(
+        why,
+        "If the other copies are permanently lost, continue from one copy",
+    );
     until_printed(&a, &["volume", "list"], "cannot commit: only 1 of 2");
     eventually("the claim has no majority", || {
         let events = a.events("reason=NoMajority");
@@ -265,13 +271,13 @@ fn a_claim_without_a_majority_is_revived_from_its_last_copy() {
     });
     let warning = a.coracle(&["members", "remove", "b"]).fails();
     assert!(warning.contains("have no majority"), "{warning}");
-    let warning = a.coracle(&["volume", "revive", "notes"]).fails();
+    let warning = revive.run(&a).fails();
     assert!(
         warning.contains("are lost, even if they were synced") && warning.contains("pass --yes"),
         "{warning}"
     );
 
-    a.coracle(&["volume", "revive", "notes", "--yes"]).ok();
+    revive.with("--yes").run(&a).ok();
     until_printed(&a, &["why", "pvc/notes"], "The copy on b is the writer");
     a.wait(
         "the pod has restarted",

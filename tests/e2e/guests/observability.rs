@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::harness::http::connect_without_retries;
 use crate::harness::{
-    Cluster, Options, User, eventually, machines, program, test_guest, wasi3_service,
+    Advice, Cluster, Options, User, eventually, machines, program, test_guest, wasi3_service,
 };
 use crate::tests;
 
@@ -383,13 +383,14 @@ fn the_core_dump_of_a_failed_pod_has_its_memory() {
         });
     }
 
-    cluster.coracle(&["core-dump", "kept"]).ok();
+    let log = cluster.logs("kept");
+    let download = Advice::at(&log, "the node keeps a core dump");
+    download.with("kept").run(&cluster).ok();
     let dump = std::fs::read(cluster.path("kept.coredump")).expect("it is written");
     assert!(dump.starts_with(b"\0asm"));
     let text = String::from_utf8_lossy(&dump);
     assert!(text.contains("corestack") && text.contains("evidence"));
-    let log = cluster.logs("kept");
-    assert!(log.contains("the node keeps a core dump"), "{log}");
+
     assert!(!log.contains("wasm coredump generated"), "{log}");
 
     let refusal = cluster.coracle(&["core-dump", "plain"]).fails();

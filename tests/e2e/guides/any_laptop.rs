@@ -12,7 +12,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::shell_guides::{Machines, NAMES, VISITOR, after_the_laptops_guide, follow_on};
-use crate::harness::{Docker, IMAGE, Test, eventually};
+use crate::harness::{Advice, Docker, IMAGE, Test, eventually};
 use crate::tests;
 
 tests! {
@@ -531,6 +531,10 @@ fn a_host_port_is_closed_in_a_cafe() {
     let curl = format!("curl -m 2 {IN_CAFE}:{PORT} || echo closed");
     machines.until_prints(VISITOR, &curl, "closed");
     machines.until_prints(0, &curl, "Hello");
-    machines.run(0, "coracle members trust-network").ok();
+    let status = || machines.run(0, "coracle status").stdout;
+    let trust = Advice::awaited(status, "To open them, run on");
+    machines
+        .run(0, &format!("coracle {}", trust.arguments().join(" ")))
+        .ok();
     machines.until_prints(VISITOR, &curl, "Hello");
 }

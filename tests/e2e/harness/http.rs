@@ -184,6 +184,15 @@ impl Http {
         .expect("the server answers")
     }
 
+    /// Posts to a path as a web page would, and returns the refusal.
+    #[track_caller]
+    pub(crate) fn refusal_of_a_page(&self, path: &str) -> String {
+        let request = http::Request::post(path).header("origin", "https://example.com");
+        let request = request.body(Vec::new()).expect("the request is valid");
+        let response = self.runtime.block_on(self.client.request_text(request));
+        format!("{:?}", response.expect_err("the request is refused"))
+    }
+
     /// Sends one message of under 126 bytes over a WebSocket, and returns the server's frames until
     /// it closes.
     pub(crate) fn websocket(&self, path: &str, protocol: &str, message: &[u8]) -> String {

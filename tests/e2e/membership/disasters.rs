@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, CommandOutput, Notes, User, eventually, machines, program};
+use crate::harness::{Advice, Cluster, Notes, User, eventually, machines, program};
 use crate::membership::workers::worker;
 use crate::tests;
 
@@ -31,36 +31,11 @@ spec:
         ports: [{containerPort: 3000}]
 ";
 
-/// Extracts the first command in a message that starts with `beginning`. The command ends at the
-/// end of the line or at a backtick.
-fn command_in(message: &str, beginning: &str) -> Option<String> {
-    let start = message.find(beginning)?;
-    message[start..]
-        .split(['\n', '`'])
-        .next()
-        .map(str::to_owned)
-}
-
-#[track_caller]
-fn printed(message: &str, beginning: &str) -> String {
-    command_in(message, beginning)
-        .unwrap_or_else(|| panic!("no `{beginning}` is in this message:\n{message}"))
-}
-
-/// Runs a printed command on a machine.
-fn run(machine: &User, command: &str) -> CommandOutput {
-    let words: Vec<&str> = command.split_whitespace().collect();
-    assert_eq!(words[0], "coracle", "{command}");
-    machine.coracle(&words[1..])
-}
-
 /// Runs a printed `coracle up`. The harness passes the same data directory, and keeps the process.
 #[track_caller]
-fn start_as_printed(machine: &mut Cluster, message: &str, more: &[&str]) {
-    assert_eq!(
-        printed(message, "coracle up"),
-        format!("coracle up --data-dir {}", machine.data_dir().display())
-    );
+fn start_as_printed(machine: &mut Cluster, up: &Advice, more: &[&str]) {
+    let data_dir = machine.data_dir().display().to_string();
+    assert_eq!(up.arguments(), ["up", "--data-dir", &data_dir]);
     machine.start(more);
 }
 
@@ -77,18 +52,19 @@ fn status_with(machine: &User, beginning: &str) -> String {
     })
 }
 
-/// Follows the advice from `status` to `why` until that recommends a command, and returns the
-/// command.
-#[track_caller]
-fn advised(machine: &User, beginning: &str) -> String {
-    eventually(&format!("status leads to `{beginning}`"), || {
-        let status = machine.coracle(&["status"]).stdout;
-        let hint = command_in(&status, "coracle why").ok_or(status)?;
-        let explanation = run(machine, &hint).stdout;
-        let deletion = explanation.find("kubectl delete").unwrap_or(usize::MAX);
-        let safe_part = explanation.get(..deletion).unwrap_or(&explanation);
-        command_in(safe_part, beginning).ok_or(explanation.clone())
-    })
+/// Follows `status` to `why`, and returns what that says before it advises any deletion.
+fn explanation(machine: &User) -> String {
+    let status = machine.coracle(&["status"]).stdout;
+    if !status.contains("More: coracle why") {
+        return status;
+    }
+    let mut text = Advice::at(&status, "More: coracle why").run(machine).stdout;
+    text.truncate(text.find("kubectl delete").unwrap_or(text.len()));
+    text
+}
+
+fn advised_restore(machine: &User) -> Advice {
+    Advice::awaited(|| explanation(machine), " --from BACKUP")
 }
 
 /// A backup and its passphrase, stored separately from all machines.
@@ -104,25 +80,24 @@ impl Backup {
         let place = User::new();
         place.write("passphrase", "correct horse battery");
         let command = format!(
-            "coracle snapshot save {0}/backup --passphrase-file {0}/passphrase",
+            "snapshot save {0}/backup --passphrase-file {0}/passphrase",
             place.directory().display()
         );
-        let message = run(machine, &command).ok();
+        let message = machine
+            .coracle(&command.split(' ').collect::<Vec<_>>())
+            .ok();
         Self { place, message }
     }
 
     /// Runs the advised restore of a claim, with this backup in place of the word `BACKUP`.
     #[track_caller]
     fn restore_claim(&self, machine: &User) {
-        let file = format!(
-            "{0}/backup --passphrase-file {0}/passphrase",
-            self.place.directory().display()
-        );
-        run(
-            machine,
-            &advised(machine, "coracle volume restore").replace("BACKUP", &file),
-        )
-        .ok();
+        let place = self.place.directory().display();
+        advised_restore(machine)
+            .fill("BACKUP", &format!("{place}/backup"))
+            .with(&format!("--passphrase-file {place}/passphrase"))
+            .run(machine)
+            .ok();
     }
 }
 
@@ -160,10 +135,11 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
 
     // One machine is lost, with the only copy of a claim.
     c.kill();
-    advised(&a, "coracle volume restore");
-    let removal = advised(&a, "coracle members remove") + " --yes";
+    advised_restore(&a);
+    let removal =
+        Advice::awaited(|| explanation(&a), "so that the pods are replaced").with("--yes");
     eventually("the others have a leader", || {
-        Some(run(&a, &removal))
+        Some(removal.run(&a))
             .filter(|ran| ran.code == Some(0))
             .ok_or(&removal)
     });
@@ -178,16 +154,16 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     // Quorum is lost, again along with that claim. The worker survives.
     a.kill();
     let status = status_with(&b, "coracle recover");
-    run(&b, &printed(&status, "coracle down")).ok();
+    Advice::at(&status, "    coracle down --yes").run(&b).ok();
     b.wait_for_exit();
-    let recover = printed(&status, "coracle recover");
-    let unconfirmed = run(&b, &recover).fails();
+    let recover = Advice::at(&status, "    coracle recover");
+    let unconfirmed = recover.run(&b).fails();
     assert!(
         unconfirmed.contains("default/orders (on a)") && unconfirmed.contains("pass --yes"),
         "{unconfirmed}"
     );
-    let recovered = run(&b, &format!("{recover} --yes")).ok();
-    start_as_printed(&mut b, &recovered, &[]);
+    let recovered = recover.with("--yes").run(&b).ok();
+    start_as_printed(&mut b, &Advice::at(&recovered, "Start it: coracle up"), &[]);
     tuesday.restore_claim(&b);
     orders.until_served(&b, &["monday", "tuesday"]);
     photos.until_served(&b, &["in-no-backup"]);
@@ -202,14 +178,13 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     b.kill();
     shed.kill();
     let mut new = Cluster::not_started();
-    let restore = printed(&wednesday.message, "coracle snapshot restore");
-    let restored = run(
-        &new,
-        &restore.replace(" DIR", &format!(" {}", new.data_dir().display())),
-    )
-    .ok();
+    let restored = Advice::at(&wednesday.message, "If all members are lost:")
+        .fill("DIR", &new.data_dir().display().to_string())
+        .run(&new)
+        .ok();
     let listen = format!("{}:0", new.ip());
-    start_as_printed(&mut new, &restored, &["--name", "new", "--listen", &listen]);
+    let up = Advice::at(&restored, "Start it: coracle up");
+    start_as_printed(&mut new, &up, &["--name", "new", "--listen", &listen]);
     orders.until_served(&new, &["monday", "tuesday", "wednesday"]);
     photos.until_served(&new, &["in-no-backup"]);
     until_healthy(&new, &["new"]);
@@ -270,8 +245,8 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     // Following the messages, the user resolves the split and brings the laptop back with its
     // files.
     laptop.signal("INT");
-    let removal = printed(&status, "coracle members remove") + " --yes";
-    run(&a, &removal).ok();
+    let removal = Advice::at(&status, "This cluster has its majority. To keep it");
+    removal.with("--yes").run(&a).ok();
     let hint = a.coracle(&["why", "pvc/diary"]).ok();
     assert!(
         hint.contains("rename its data directory") && hint.contains("join again as laptop"),

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 
 use crate::harness::http::HttpResponse;
-use crate::harness::{Cluster, Hosts, eventually};
+use crate::harness::{Advice, Cluster, Hosts, eventually};
 use crate::membership::host_environment::with_clock;
 use crate::tests;
 
@@ -79,13 +79,8 @@ impl Machines {
             .concat(),
         );
         let output = first.output();
-        let invitation = output
-            .lines()
-            .find(|line| line.trim().starts_with("coracle join"));
-        let invitation = invitation
-            .unwrap_or_else(|| panic!("the output has no join command: {output}"))
-            .trim()
-            .to_owned();
+        let join = Advice::at(&output, "To add another machine, run this on it");
+        let invitation = format!("coracle {}", join.arguments().join(" "));
         (
             Self {
                 hosts,

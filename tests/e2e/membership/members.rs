@@ -1,6 +1,6 @@
 //! Several members in one process, each reached at its own address.
 
-use crate::harness::{Cluster, Options, eventually};
+use crate::harness::{Advice, Cluster, Options, eventually};
 use crate::tests;
 
 tests! {
@@ -103,13 +103,9 @@ fn stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another() {
     cluster.coracle(&["members", "transfer-leader", "1"]).ok();
     cluster.coracle(&["kubeconfig", "--server", "2"]).ok();
     let stopped = cluster.coracle(&["members", "stop", "2"]);
-    assert!(
-        stopped
-            .stderr
-            .contains("`coracle kubeconfig --server 1` switches"),
-        "{stopped:?}"
-    );
-    cluster.coracle(&["kubeconfig", "--server", "1"]).ok();
+    let switch = Advice::at(&stopped.stderr, "which is down. `coracle kubeconfig");
+    assert_eq!(switch.arguments(), ["kubeconfig", "--server", "1"]);
+    switch.run(&cluster).ok();
     cluster.read("namespaces").ok();
 }
 
@@ -142,13 +138,13 @@ fn the_last_running_member_of_a_process_cannot_be_stopped() {
     let stop = |id| cluster.coracle(&["members", "stop", id, "--data-dir", "data"]);
     stop("1").ok();
     stop("2").ok();
+    let error = stop("3").fails();
     assert_eq!(
-        stop("3").fails(),
+        error,
         "error: member 3 is the last one that runs; `coracle down` stops it\n"
     );
-    cluster
-        .coracle(&["down", "--kubeconfig", "kubeconfig"])
-        .ok();
+    let down = Advice::at(&error, "is the last one that runs");
+    down.with("--kubeconfig kubeconfig").run(&cluster).ok();
     assert!(cluster.wait_for_exit().success());
 }
 

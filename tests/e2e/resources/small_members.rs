@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::harness::machines::token;
-use crate::harness::{Cluster, Guest, MemoryCgroup, eventually, program};
+use crate::harness::{Advice, Cluster, Guest, MemoryCgroup, eventually, program};
 use crate::tests;
 
 tests! {
@@ -60,19 +60,20 @@ fn a_small_member_lowers_the_storage_limits_only_as_a_voter_and_is_named() {
     tiny.create("configmap/through-tiny", json!({}));
 
     desk.coracle(&["members", "promote", "tiny"]).ok();
-    eventually("the refusal names the voter", || {
+    let refusal = eventually("the refusal names the voter", || {
         let response = desk.http().json(
             "POST",
             "/api/v1/namespaces/default/configmaps?dryRun=All",
             &json!({"metadata": {"name": "more"}}),
         );
         let names_cause = response.text.contains("512 MiB of memory of member tiny");
-        if names_cause && response.text.contains("coracle settings --store-quota") {
-            Ok(())
+        if names_cause {
+            Ok(response.text)
         } else {
             Err(response)
         }
     });
-    desk.coracle(&["settings", "--store-quota", "100Mi"]).ok();
+    let raise = Advice::at(&refusal, "raise the limit with");
+    raise.with("100Mi").run(&desk).ok();
     desk.create("configmap/more", json!({}));
 }

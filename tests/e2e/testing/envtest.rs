@@ -15,7 +15,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use serde_json::{Value, json};
 use tokio_rustls::rustls;
 
-use crate::harness::{Address, Http, Token, eventually, finish, http_get, program};
+use crate::harness::{Address, Advice, Http, Token, eventually, finish, http_get, program};
 use crate::tests;
 
 tests! {
@@ -444,6 +444,15 @@ fn an_unknown_flag_stops_the_start_and_the_suite_learns_why() {
             "{output}"
         );
     }
+
+    let again = Advice::at(&output, "To run without it");
+    let again = again.with(r#""it's assets" --ignore-flag oidc-client-id"#);
+    let mut command = program(suite.home.path());
+    command
+        .current_dir(suite.home.path())
+        .args(again.arguments());
+    finish(command).ok();
+    suite.start(&["--oidc-client-id=suite"]);
 }
 
 fn the_directory_replaces_only_its_own_programs() {

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{User, eventually, finish, program};
+use crate::harness::{Advice, User, eventually, finish, program};
 use crate::tests;
 
 tests! {
@@ -101,9 +101,8 @@ fn a_search_finds_the_bug_of_a_program_and_the_replay_passes_after_the_fix() {
     assert!(found.stderr.contains("run 1 of 3 without"), "{found:?}");
     assert_cleaned_up(&user);
 
-    let (_, replay) = found.stdout.split_once("Replay: coracle ").unwrap();
-    // The plan has no spaces, so without a shell its quotes are not needed.
-    let replay = replay.trim_end().replace('\'', "");
+    let replay = Advice::at(&found.stdout, "Replay: coracle search");
+    let replay = replay.arguments().join(" ");
     let fixed = finish(coracle(&user, &format!("{replay} --fixed"))).ok();
     assert!(fixed.starts_with("no bug in 1 runs"), "{fixed}");
 }

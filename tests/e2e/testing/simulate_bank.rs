@@ -4,7 +4,7 @@
 use std::fs;
 use std::sync::OnceLock;
 
-use crate::harness::{CommandOutput, User, built_example, program};
+use crate::harness::{Advice, CommandOutput, User, built_example, program};
 use crate::tests;
 
 tests! {
@@ -81,10 +81,8 @@ fn check_is_found(bug: &str, kind: &str) {
         assert!(page.contains(part), "the page lacks {part}");
     }
 
-    let Some((_, replay)) = found.stdout.rsplit_once("replay: coracle simulate ") else {
-        panic!("there is no replay command: {found:?}");
-    };
-    let replayed = simulate(&user, replay);
+    let replay = Advice::at(&found.stdout, "coracle simulate");
+    let replayed = simulate(&user, &replay.arguments()[1..].join(" "));
     assert_eq!(replayed.code, Some(1), "{replayed:?}");
     assert!(replayed.stdout == found.stdout, "{found:?}\n{replayed:?}");
 }

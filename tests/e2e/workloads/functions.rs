@@ -1,8 +1,11 @@
 //! kubectl treats a function of the host like any container.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
 use coracle::function::Context;
 
-use crate::harness::{Embedded, eventually};
+use crate::harness::{Advice, Embedded, eventually};
 use crate::tests;
 
 tests! {
@@ -42,11 +45,17 @@ fn kubectl_reads_execs_proxies_and_measures_a_function() {
             .kubectl_fails("exec -i web -- echo")
             .contains("leave out -i and -t")
     );
-    assert!(
-        cluster
-            .kubectl_fails("attach web")
-            .contains("use `kubectl logs -f`")
-    );
+    let refusal = cluster.kubectl_fails("attach web");
+    let follow = Advice::at(&refusal, "nothing can attach to a function").with("web");
+    let mut logs = follow
+        .command(&cluster)
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let first = BufReader::new(logs.stdout.take().unwrap()).lines().next();
+    logs.kill().unwrap();
+    logs.wait().unwrap();
+    assert_eq!(first.unwrap().unwrap(), "listening");
     assert_eq!(
         cluster.kubectl("get --raw /api/v1/namespaces/default/pods/web:80/proxy/"),
         "hello"

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::harness::{Embedded, User, eventually};
+use crate::harness::{Advice, Embedded, User, eventually};
 use crate::tests;
 
 tests! {
@@ -219,7 +219,9 @@ fn files_are_copied_into_a_volume_and_out_of_it() {
     cluster.write("site/index.html", &large);
     cluster.write("site/css/a.css", "a {}");
     cluster.kubectl("cp site web:/data/site");
-    cluster.kubectl("cp web:/data/site back");
+    let without_shell = cluster.kubectl_fails("exec web -- sh");
+    let copy = Advice::at(&without_shell, "For its files use");
+    copy.with("web:/data/site back").run(&cluster).ok();
     let back = |name: &str| {
         std::fs::read_to_string(cluster.directory().join("back").join(name)).unwrap_or_default()
     };

@@ -118,7 +118,7 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
     if !workload.report_ingress(&connection).await? {
         bail!("{name} is running, but its Ingress does not serve it; fix that, or: {removal}");
     }
-    print_line(&format!("Remove it with: {removal}"));
+    print_line(&format!("Remove it with: coracle delete {name}{scope}"));
     Ok(())
 }
 

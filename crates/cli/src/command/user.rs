@@ -83,7 +83,7 @@ async fn add(add: UserAdd) -> Result<()> {
     ));
     if add.group.as_deref() != Some("system:masters") && add.namespace.is_none() {
         output.report(
-            "Roles decide what the user may do: kubectl create clusterrolebinding, kubectl create rolebinding.",
+            "Roles decide what the user may do: `kubectl create clusterrolebinding` grants one everywhere, and `kubectl create rolebinding` in one namespace.",
         );
         output.report(
             "A user that may create pods can access the nodes' files. `--namespace NAME` gives the user a namespace that forbids that.",
