@@ -38,7 +38,7 @@ mod join;
 mod lookups;
 mod names;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
-mod neighbors;
+pub(crate) mod neighbors;
 mod outside;
 #[cfg_attr(
     not(target_os = "linux"),
@@ -66,8 +66,6 @@ pub use lookups::lookup_threads;
 #[cfg(feature = "daemon")]
 pub(crate) use lookups::owner_at;
 use names::Name;
-#[cfg(all(feature = "daemon", target_os = "linux"))]
-pub(crate) use neighbors::{Chosen, Neighbor, choose_or_dial};
 pub(crate) use outside::{OutsideError, dial_host, dial_outside, outside_host};
 #[cfg(target_os = "linux")]
 pub(crate) use policy::Opening;

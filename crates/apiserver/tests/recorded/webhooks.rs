@@ -158,7 +158,7 @@ fn a_denial_names_the_webhook_and_is_400_without_a_code_of_failure() {
 #[test]
 fn a_failed_call_stops_the_request_only_where_the_policy_says_so() {
     let url = "Post \"https://a.hooks.svc:443/admit?timeout=1s\"";
-    let body = |code, text: &'static str| Script::http(move |_| Ok(Response::json(code, text)));
+    let body = |code, text: &'static str| Script::error(code, text);
     for (script, why) in [
         (
             Script::unreachable(),
@@ -171,12 +171,9 @@ fn a_failed_call_stops_the_request_only_where_the_policy_says_so() {
         (body(404, ""), "could not find the requested resource"),
         (body(200, "<html>"), "json parse error"),
         (body(200, "[]"), "webhook response was absent"),
+        (Script::error(200, "[".repeat(10_000)), "recursion limit"),
         (
-            Script::http(|_| Ok(Response::json(200, "[".repeat(10_000)))),
-            "recursion limit",
-        ),
-        (
-            Script::http(|_| Ok(Response::json(200, vec![0; 13 << 20]))),
+            Script::error(200, "0".repeat(13 << 20)),
             "the response is larger",
         ),
         (
@@ -225,7 +222,7 @@ fn a_failed_call_stops_the_request_only_where_the_policy_says_so() {
 fn a_patch_may_be_a_list_of_bytes_and_v1beta1_needs_no_envelope() {
     let patch = br#"[{"op":"add","path":"/data/k","value":"2"}]"#.to_vec();
     let answer = json!({"response": {"allowed": true, "patch": patch}}).to_string();
-    let script = Script::http(move |_| Ok(Response::json(200, answer.clone())));
+    let script = Script::error(200, answer);
     let mut server = with(
         MUTATING,
         "configmaps",

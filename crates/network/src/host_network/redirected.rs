@@ -28,7 +28,8 @@ use super::policy_rules;
 use super::privileged::{self, HostCommand, Privileged};
 use super::queue::{Route, Syn, Verdict};
 use crate::copy::copy_bidirectional;
-use crate::dialer::{self, Chosen, DATAGRAM_MAX, Neighbor, Protocol, Resolved};
+use crate::dialer::neighbors::{Chosen, Neighbor, choose_or_dial};
+use crate::dialer::{self, DATAGRAM_MAX, Protocol, Resolved};
 use crate::scale_to_zero::is_scaled;
 use crate::services::{Ends, Flow, Flows};
 use crate::{DataPlane, accept, dns};
@@ -280,9 +281,7 @@ async fn dial(
     } else {
         let resolved = dialer::resolved(plane, from, to, Protocol::Tcp);
         match (resolved, neighbor_of) {
-            (Resolved::Service(port), Some(client)) => {
-                dialer::choose_or_dial(plane, port, client).await
-            }
+            (Resolved::Service(port), Some(client)) => choose_or_dial(plane, port, client).await,
             (resolved, _) => dialer::dial_resolved(plane, &resolved)
                 .await
                 .map(Chosen::Stream),

@@ -7,6 +7,7 @@ use coracle_api::phrases::NODE_RESTARTED;
 use coracle_base::Timestamp;
 use coracle_runtime::{ContainerId, Exit};
 
+use super::restore::lost;
 use super::{Container, Step, StopReason};
 use crate::context::Context;
 use crate::probe::Prober;
@@ -172,24 +173,5 @@ impl Container {
             });
         }
         self.waiting = None;
-    }
-}
-
-/// Returns the termination status of a container whose exit the agent never observed.
-pub(super) fn lost(
-    instance: u32,
-    started_at: Option<Timestamp>,
-    message: &str,
-    now: Timestamp,
-) -> Termination {
-    Termination {
-        instance,
-        runtime_id: None,
-        exit_code: 137,
-        signal: None,
-        reason: reasons::CONTAINER_STATUS_UNKNOWN.into(),
-        message: Some(message.into()),
-        started_at,
-        finished_at: now,
     }
 }

@@ -7,10 +7,9 @@ use coracle_api::typed::{ContainerState, ContainerStateRunning, ContainerStatus,
 use coracle_base::{Instant, Now, Timestamp};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeKind};
 
-use super::exit::lost;
 use super::{Container, ContainerCheckpoint, PodView, Step, reasons};
 use crate::context::Context;
-use crate::restart::RestartPolicy;
+use crate::restart::{RestartPolicy, Termination};
 use crate::spec::pod_spec::non_empty;
 use crate::spec::size::Size;
 use crate::{NodeConfig, Termination};
@@ -291,4 +290,23 @@ fn mono_of(wall: Timestamp, now: Now) -> Instant {
     }
     let ago = u64::try_from(now.wall.saturating_since(wall).as_nanos()).unwrap_or(u64::MAX);
     Instant::from_nanos(now.mono.as_nanos().saturating_sub(ago))
+}
+
+/// Returns the termination status of a container whose exit the agent never observed.
+pub(super) fn lost(
+    instance: u32,
+    started_at: Option<Timestamp>,
+    message: &str,
+    now: Timestamp,
+) -> Termination {
+    Termination {
+        instance,
+        runtime_id: None,
+        exit_code: 137,
+        signal: None,
+        reason: reasons::CONTAINER_STATUS_UNKNOWN.into(),
+        message: Some(message.into()),
+        started_at,
+        finished_at: now,
+    }
 }

@@ -238,7 +238,7 @@ impl<'a> Caller<'a> {
 
     /// Adds the last log line of a crash to its cause, if the caller may read the log.
     async fn quote(&self, members: Option<&Members>, pod: &mut coracle_why::UnhealthyObject) {
-        let (Some(namespace), Some(log)) = (pod.namespace.clone(), pod.wanted.clone()) else {
+        let (Some(namespace), Some(mut log)) = (pod.namespace.clone(), pod.wanted.clone()) else {
             return;
         };
         let lines = timeout(WAIT, self.lines(&namespace, &log))
@@ -247,7 +247,8 @@ impl<'a> Caller<'a> {
             .and_then(Result::ok)
             .unwrap_or_default();
         if !lines.is_empty() {
-            self.with_view(members, &[Log { lines, ..log }], |authorized| {
+            log.lines = lines;
+            self.with_view(members, &[log], |authorized| {
                 pod.quote(authorized);
             });
         }

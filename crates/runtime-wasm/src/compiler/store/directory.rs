@@ -250,7 +250,8 @@ fn open_private(_path: &Path) -> io::Result<Dir> {
     ))
 }
 
-#[cfg(all(test, unix))]
+#[cfg(unix)]
+#[cfg(test)]
 mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
