@@ -8,10 +8,10 @@
 mod commands;
 
 use std::collections::BTreeSet;
-use std::process::Command;
 
 use proc_macro2::{TokenStream, TokenTree};
 
+use crate::help::help;
 use crate::tidy::{files, production_code, read};
 use commands::{command_at, commands_in};
 
@@ -222,19 +222,6 @@ fn a_test_follows_each_advised_command_or_the_list_says_why_not() {
         ));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-/// Returns the help of a command such as `coracle volume restore`, if the binary has it.
-fn help(name: &str) -> Option<String> {
-    let output = Command::new(env!("CARGO_BIN_EXE_coracle-under-test"))
-        .args(name.split(' ').skip(1))
-        .arg("--help")
-        .output()
-        .expect("the binary runs");
-    output
-        .status
-        .success()
-        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[test]

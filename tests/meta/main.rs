@@ -5,6 +5,7 @@ mod advice;
 mod cli;
 mod cycles;
 mod documents;
+mod help;
 mod layers;
 mod metadata;
 mod openapi;
