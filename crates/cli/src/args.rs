@@ -361,7 +361,7 @@ impl std::str::FromStr for Docker {
 #[command(next_help_heading = "Network")]
 pub(crate) struct Network {
     /// Make Service and pod addresses reachable from this machine and its containers. `auto`
-    /// installs one nftables table, two iptables rules and three routes while the cluster runs.
+    /// installs one nftables table, three iptables rules and three routes while the cluster runs.
     /// Requires Linux, and either root or Docker Engine
     #[arg(long = "host-network", value_name = "WHEN", value_enum, default_value_t = HostNetwork::Auto)]
     pub(crate) host: HostNetwork,

@@ -137,7 +137,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("members remove kitchen", "Remove a lost machine"),
     (
         "settings --node-grace 30s --pod-toleration 2m",
-        "Replace a lost machine's pods sooner",
+        "Give a lost machine more time to return",
     ),
     (
         "kubeconfig --server laptop",

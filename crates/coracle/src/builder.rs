@@ -695,7 +695,7 @@ impl ClusterBuilder {
 
     /// Makes Service and pod addresses reachable from this machine and its containers.
     ///
-    /// This needs Linux and root. The cluster installs one nftables table, two iptables rules and
+    /// This needs Linux and root. The cluster installs one nftables table, three iptables rules and
     /// three routes, and removes them when it stops. Only one process per machine can do this. The
     /// `coracle.dev/HostNetwork` node condition shows the current state.
     ///

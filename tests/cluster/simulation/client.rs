@@ -111,13 +111,20 @@ fn a_response_to_a_process_that_has_crashed_is_shown_as_lost() {
     let shop = async |context: Context| {
         // Without faults, this charge is made after time zero, and confirmed a moment later.
         sleep(Duration::from_secs(3)).await;
-        let request = http::Request::post(URL).body(String::new()).unwrap();
+        let request = http::Request::post("http://db/charges")
+            .body(String::new())
+            .unwrap();
         context.http_client().fetch(request).await.unwrap();
         context.termination().await;
     };
     let cluster = Cluster::builder().members(1);
     let cluster = cluster.function("db", payments).function("shop", shop);
-    let manifest = format!("{DATABASE}---{}", DATABASE.replace("db", "shop"));
+    let manifest = [
+        &DATABASE.replace("name: db}", "name: db, labels: {app: db}}"),
+        "{apiVersion: v1, kind: Service, metadata: {name: db}, spec: {selector: {app: db}, ports: [{port: 80}]}}",
+        &DATABASE.replace("db", "shop"),
+    ]
+    .join("\n---\n");
     let plan = "crash shop at 0s on receipt 1 of db".parse().unwrap();
     let simulation = Simulation::new(cluster, manifest).duration(Duration::from_secs(5));
     let summary = simulation.seed(1).plan(plan).run().unwrap();

@@ -186,9 +186,9 @@ fn a_deleted_namespace_comes_back_with_its_secrets_keys_and_database() {
     assert_eq!(
         conflicts,
         [
-            "the files of persistentvolumeclaim/sqlite.default.orders",
-            "secret/login",
             "keys in bucket deployment.web:carts of serviceaccount/default",
+            "secret/login",
+            "the files of persistentvolumeclaim/sqlite.default.orders",
         ]
     );
     run(&cluster, &format!("{restore} --existing keep")).ok();

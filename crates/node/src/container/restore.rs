@@ -9,7 +9,7 @@ use coracle_runtime::{ContainerId, ExistingContainer, RuntimeKind};
 
 use super::{Container, ContainerCheckpoint, PodView, Step, reasons};
 use crate::context::Context;
-use crate::restart::{RestartPolicy, Termination};
+use crate::restart::RestartPolicy;
 use crate::spec::pod_spec::non_empty;
 use crate::spec::size::Size;
 use crate::{NodeConfig, Termination};

@@ -219,7 +219,8 @@ mod tests {
     use super::*;
 
     fn list() -> coracle_api::Response {
-        let chunks: Vec<Bytes> = (0..5_u8).map(|n| Bytes::from(vec![n; 100_000])).collect();
+        // The last chunk is of newlines, so that none is added.
+        let chunks: Vec<Bytes> = (6..=b'\n').map(|n| Bytes::from(vec![n; 100_000])).collect();
         coracle_api::Response {
             body: chunks,
             ..coracle_api::Response::json(200, "")
@@ -232,6 +233,29 @@ mod tests {
             .version(version)
             .header(ACCEPT_ENCODING, encoding);
         request.body(()).unwrap().into_parts().0
+    }
+
+    #[tokio::test]
+    async fn json_ends_with_one_newline_and_other_bodies_stay_as_they_are() {
+        let large = " ".repeat(FRAME_BYTES);
+        for (response, expected) in [
+            (coracle_api::Response::json(200, "{}"), "{}\n"),
+            (coracle_api::Response::json(200, "{}\n"), "{}\n"),
+            (
+                coracle_api::Response::json(200, large.clone()),
+                &format!("{large}\n"),
+            ),
+            (coracle_api::Response::json(200, ""), ""),
+            (coracle_api::Response::text(200, "ok"), "ok"),
+        ] {
+            let response = plain(response);
+            assert_eq!(
+                response.headers()[CONTENT_LENGTH],
+                expected.len().to_string()
+            );
+            let body = response.into_body().collect().await.unwrap();
+            assert_eq!(body.to_bytes(), expected);
+        }
     }
 
     #[tokio::test]
@@ -254,7 +278,7 @@ mod tests {
 
     #[tokio::test]
     async fn small_responses_writes_and_clients_without_gzip_get_no_compression() {
-        let small = coracle_api::Response::json(200, vec![b' '; GZIP_BYTES - 1]);
+        let small = coracle_api::Response::json(200, vec![b'\n'; GZIP_BYTES - 1]);
         let gzip = request_parts(Method::GET, Version::HTTP_11, "gzip");
         for (response, parts) in [
             (small, gzip),

@@ -179,7 +179,7 @@ mod tests {
     /// Returns the sections that need attention on a machine that differs from a healthy one.
     fn sections_with(changes: &Value) -> Vec<Section> {
         let mut machine = json!({
-            "started": "", "diskFreeBytes": 5, "diskBytes": 100,
+            "started": "1970-01-01T00:00:00Z", "diskFreeBytes": 5, "diskBytes": 100,
             "storeBytes": 9, "storeQuotaBytes": 10,
             "certificates": [{"name": "CA", "expires": "1970-01-09T00:00:00Z"}],
         });
@@ -187,7 +187,7 @@ mod tests {
             machine[name] = value.clone();
         }
         let overview = json!({
-            "now": "", "version": "", "needsAttention": false, "problems": [], "address": {},
+            "now": "1970-01-01T00:00:00Z", "version": "", "needsAttention": false, "problems": [], "address": {},
             "machine": machine, "services": [], "unread": [],
         });
         let overview = serde_json::from_value(overview).unwrap();
