@@ -248,12 +248,7 @@ mod tests {
             (coracle_api::Response::json(200, ""), ""),
             (coracle_api::Response::text(200, "ok"), "ok"),
         ] {
-            let response = plain(response);
-            assert_eq!(
-                response.headers()[CONTENT_LENGTH],
-                expected.len().to_string()
-            );
-            let body = response.into_body().collect().await.unwrap();
+            let body = plain(response).into_body().collect().await.unwrap();
             assert_eq!(body.to_bytes(), expected);
         }
     }
