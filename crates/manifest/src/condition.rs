@@ -312,6 +312,18 @@ pub(crate) fn of_deleted(resource: &GroupResource, object: &Value) -> Progress {
 }
 
 /// Returns the reason why an object's own `spec` keeps it from making progress.
+/// Returns whether a workload may still have pods of an earlier version. A wait does not rule that
+/// out, because a paused rollout, a partition and the strategy `OnDelete` all keep such pods.
+pub(crate) fn may_have_outdated_pods(resource: &GroupResource, object: &Value) -> bool {
+    let (all, updated) = match &*builtin_kind(resource) {
+        "Deployment" | "StatefulSet" => ("replicas", "updatedReplicas"),
+        "DaemonSet" => ("currentNumberScheduled", "updatedNumberScheduled"),
+        _ => return false,
+    };
+    let status = &object["status"];
+    !is_current(object) || json::number(status, updated) < json::number(status, all)
+}
+
 fn idle_reason(kind: &str, object: &Value) -> Option<&'static str> {
     match kind {
         "Job" if Job(object).spec().suspend() == Some(true) => Some("the Job is suspended"),

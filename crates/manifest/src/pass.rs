@@ -320,18 +320,20 @@ impl<'a> Pass<'a> {
         }
         let query = query.join("&");
         let sent = self.caller.send(Method::PATCH, &path, &query, body).await;
+        let reworded = |status: Status| {
+            let registry = self.caller.view().registry();
+            name_invalid_value(entry, &registry, &status).unwrap_or(status)
+        };
         let response = match (sent, &before) {
             (Ok(response), _) => response,
-            (Err(status), Some(old)) if self.needs_replacing(item, served, &status).await => {
-                if !self.options.replace {
-                    return Err(replace::with_remedy(status));
-                }
-                return self.replace(item, served, old, &query).await;
+            (Err(status), Some(old)) => {
+                return match self.check_replacing_helps(item, served, &status).await {
+                    Ok(()) if self.options.replace => self.replace(item, served, old, &query).await,
+                    Ok(()) => Err(replace::with_remedy(status)),
+                    Err(status) => Err(reworded(status)),
+                };
             }
-            (Err(status), _) => {
-                let registry = self.caller.view().registry();
-                return Err(name_invalid_value(entry, &registry, &status).unwrap_or(status));
-            }
+            (Err(status), None) => return Err(reworded(status)),
         };
 
         if let Some(before) = &before {

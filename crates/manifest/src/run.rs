@@ -10,7 +10,7 @@ use super::pass::Pass;
 use super::prune::Leftovers;
 use super::refusal::FailureKind;
 use super::report::Report;
-use super::wait::{Stage, TimeLimit, until_settled};
+use super::wait::{Stage, TimeLimit, until_settled, warn_of_outdated_pods};
 
 /// What to do with a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,6 +135,9 @@ impl Run<'_> {
             let report = until_settled(self.caller, &mut items, limit, Stage::BeforePruning).await;
             if report.code != 200 {
                 return with_objects(report, items);
+            }
+            if warn_of_outdated_pods(self.caller, &mut items) {
+                return self.wait(items, Some(limit), Stage::AfterPruning).await;
             }
         }
         let stay = if reached == Reached::Check {

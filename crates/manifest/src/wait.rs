@@ -123,7 +123,7 @@ pub(super) async fn until_settled(
         goal = "ready";
     }
     if unready == 0 && stage != Stage::BeforePruning {
-        warn_of_failing_services(caller, items).await;
+        warn_of_failing_routes(caller, items).await;
     }
     let stay = if stage == Stage::BeforePruning {
         "the changes stay, and nothing was pruned"
@@ -195,6 +195,24 @@ async fn until_ports_open(
     outcome
 }
 
+/// Warns of each applied workload whose earlier version may still need what would be pruned.
+/// Returns whether there is any.
+pub(super) fn warn_of_outdated_pods(caller: &Caller, items: &mut [Item<'_>]) -> bool {
+    let view = caller.view();
+    let is_outdated = |written: &Written| {
+        let workload = view.object(&written.key).map(|object| object.value(None));
+        workload.is_some_and(|it| condition::may_have_outdated_pods(&written.key.resource, &it))
+    };
+    let mut has_any = false;
+    for item in items {
+        if item.written.as_ref().is_some_and(is_outdated) {
+            item.warn("nothing was pruned, because it still has pods of an earlier version");
+            has_any = true;
+        }
+    }
+    has_any
+}
+
 /// Returns an item's object if it is an applied Service or Ingress.
 fn published<'a>(item: &'a Item<'_>) -> Option<&'a Written> {
     let written = item.written.as_ref()?;
@@ -204,20 +222,19 @@ fn published<'a>(item: &'a Item<'_>) -> Option<&'a Written> {
 
 /// A Service is ready once its ports are open, even if its selector or its target port leads to no
 /// pod. That fails no wait, because its pods may come with a later manifest, or use an undeclared
-/// port.
-async fn warn_of_failing_services(caller: &Caller, items: &mut [Item<'_>]) {
+/// port. The same goes for an Ingress and its backends.
+async fn warn_of_failing_routes(caller: &Caller, items: &mut [Item<'_>]) {
     let mut by_namespace = BTreeMap::new();
-    for item in items.iter_mut().filter(|item| item.action == Action::Apply) {
-        let service = item.written.as_ref();
-        let Some(service) = service.filter(|written| written.key.resource == SERVICES) else {
+    for item in items {
+        let Some(route) = published(item) else {
             continue;
         };
-        let namespace = &service.key.namespace;
+        let namespace = &route.key.namespace;
         if !by_namespace.contains_key(namespace) {
             by_namespace.insert(Arc::clone(namespace), caller.verdicts(namespace).await);
         }
         let mut unhealthy = by_namespace[namespace].iter().flat_map(|it| &it.items);
-        let failing = unhealthy.find(|it| it.uid == service.uid && it.verdict == Verdict::Failing);
+        let failing = unhealthy.find(|it| it.uid == route.uid && it.verdict == Verdict::Failing);
         if let Some(failing) = failing {
             item.warn(&failing.cause);
         }

@@ -86,6 +86,51 @@ async fn a_release_that_does_not_become_ready_prunes_nothing_until_one_does() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nothing_is_pruned_while_a_workload_keeps_pods_of_an_earlier_version() {
+    for (kind, hold) in [
+        ("Deployment", "paused: true"),
+        (
+            "StatefulSet",
+            "updateStrategy: {type: OnDelete, rollingUpdate: null}",
+        ),
+    ] {
+        let cluster = cluster().await;
+        let release = async |version: &str, hold: &str| {
+            let workload = format!(
+                "{{apiVersion: apps/v1, kind: {kind}, metadata: {{name: web}}, spec: {{
+                selector: {{matchLabels: {{app: web}}}},
+                template: {{metadata: {{labels: {{app: web}}}}, spec: {{containers: [
+                    {{name: c, image: web, envFrom: [{{configMapRef: {{name: {version}}}}}]}}]}}}}, {hold}}}}}"
+            );
+            let objects = file(&[SHOP, &map(version, "1"), &workload]);
+            let (code, text) = post(&cluster, &format!("{PRUNE}&wait=1m"), &objects).await;
+            assert_eq!(code, 200, "{text}");
+            text
+        };
+        let from_the_start = if kind == "StatefulSet" { hold } else { "" };
+        release("first", from_the_start).await;
+
+        let text = release("second", hold).await;
+        assert!(text.contains("nothing was pruned"), "{text}");
+        assert!(has_map(&cluster, "first").await);
+
+        release("second", "").await;
+        assert!(!has_map(&cluster, "first").await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ingress_that_cannot_work_gets_a_warning_after_a_wait() {
+    let ingress = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: front},
+        spec: {defaultBackend: {service: {name: absent, port: {number: 80}}}}}";
+    let (code, text) = post(&cluster().await, "apply?wait=1m", ingress).await;
+    assert!(
+        code == 200 && text.contains("warning: This member serves no Ingresses"),
+        "{text}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_prunes_nothing_and_the_next_apply_still_finds_every_member() {
     let cluster = cluster().await;
     let many: Vec<String> = (0..120)

@@ -69,3 +69,36 @@ async fn a_claim_is_never_replaced() {
     let (code, text) = post(&cluster, "apply?replace=true", &claim("ReadOnlyMany")).await;
     assert_eq!(code, 422, "{text}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_owns_a_claim_is_not_replaced() {
+    let cluster = cluster().await;
+    assert_eq!(post(&cluster, "apply", &release("1", "Never")).await.0, 200);
+    let uid = read(&cluster, JOB).await.unwrap()["metadata"]["uid"].take();
+    let claim = format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim,
+        metadata: {{name: data, ownerReferences: [{{apiVersion: batch/v1, kind: Job, name: migrate, uid: {uid}}}]}},
+        spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}}}"
+    );
+    assert_eq!(post(&cluster, "apply", &claim).await.0, 200);
+
+    let (code, text) = post(&cluster, "apply?replace=true", &release("2", "Never")).await;
+    assert!(
+        code == 422 && text.contains("owns the claim data"),
+        "{text}"
+    );
+    assert_eq!(versions(&cluster).await, json!(["1", "1"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_changed_job_that_is_also_invalid_is_refused_without_its_template() {
+    let cluster = cluster().await;
+    assert_eq!(post(&cluster, "apply", &release("1", "Never")).await.0, 200);
+    let invalid =
+        release("2", "Never").replace("spec: {template", "spec: {parallelism: -1, template");
+    let (code, text) = post(&cluster, "apply?replace=true", &invalid).await;
+    assert!(
+        code == 422 && text.contains("parallelism") && text.len() < 500,
+        "{text}"
+    );
+}

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use coracle_api::resources::JOBS;
+use coracle_api::resources::{JOBS, PERSISTENT_VOLUME_CLAIMS};
 use coracle_api::typed::AnyObject;
 use coracle_api::{ObjectKey, Reason, Status};
 use coracle_store::View;
@@ -22,24 +22,44 @@ use crate::served::Served;
 const DELETION_WAIT: Duration = Duration::from_mins(5);
 
 impl Pass<'_> {
-    /// Returns whether an update was rejected only because the Job exists. The API server checks a
-    /// new object before it looks at its name, so a conflict shows that all else is in order.
-    pub(super) async fn needs_replacing(
+    /// Succeeds if an update was rejected only because the Job exists, and otherwise returns the
+    /// rejection to report. The API server checks a new object before it looks at its name, so a
+    /// conflict shows that all else is in order.
+    pub(super) async fn check_replacing_helps(
         &self,
         item: &Item<'_>,
         served: &Served,
         rejection: &Status,
-    ) -> bool {
+    ) -> Result<(), Status> {
         if served.stored != Some(JOBS) || rejection.code != 422 {
-            return false;
+            return Err(rejection.clone());
         }
-        let Ok(body) = self.configuration(item.entry, &Ok(None)) else {
-            return false;
-        };
+        let body = self.configuration(item.entry, &Ok(None))?;
         let collection = served.path(item.applied.namespace.as_deref(), "");
         let query = "dryRun=All&fieldValidation=Strict";
         let created = self.caller.send(Method::POST, &collection, query, body);
-        matches!(created.await, Err(status) if status.reason == Some(Reason::AlreadyExists))
+        match created.await {
+            Err(status) if status.reason == Some(Reason::AlreadyExists) => Ok(()),
+            // This is what a new Job would run into, without the dump of the immutable template.
+            Err(status) if status.code == 422 || self.options.replace => Err(status),
+            _ => Err(rejection.clone()),
+        }
+    }
+
+    /// Refuses to replace a Job if the garbage collector would delete a claim with it.
+    fn check_owns_no_claim(&self, key: &ObjectKey) -> Result<(), Status> {
+        let view = self.caller.view();
+        let uid = view.object(key).and_then(|job| job.metadata().uid.as_ref());
+        let mut dependents = uid.into_iter().flat_map(|uid| view.owned_by(uid));
+        let Some(claim) = dependents.find(|it| it.key().resource == PERSISTENT_VOLUME_CLAIMS)
+        else {
+            return Ok(());
+        };
+        let message = format!(
+            "the Job owns the claim {}, which would be deleted with it; remove the claim's owner reference first",
+            claim.key().name
+        );
+        Err(Status::failure(422, Some(Reason::Invalid), message))
     }
 
     /// Deletes the `old` Job, and applies the new one with `query` once the old pods are gone, so
@@ -54,6 +74,8 @@ impl Pass<'_> {
         let name = &item.entry.name;
         let namespace = item.applied.namespace.as_deref();
         let path = served.path(namespace, name);
+        let key = ObjectKey::new(JOBS, namespace.unwrap_or_default(), name);
+        self.check_owns_no_claim(&key)?;
         let uid = AnyObject(old).metadata().uid();
         let mut options = json!({"propagationPolicy": "Foreground", "preconditions": {"uid": uid}});
         if self.is_check {
@@ -68,7 +90,6 @@ impl Pass<'_> {
         if self.is_check {
             response.value = item.entry.value()?;
         } else {
-            let key = ObjectKey::new(JOBS, namespace.unwrap_or_default(), name);
             self.until_gone(&key, uid).await?;
             let body = self.configuration(item.entry, &Ok(None))?;
             response = self.caller.send(Method::PATCH, &path, query, body).await?;
