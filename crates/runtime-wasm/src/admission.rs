@@ -7,7 +7,8 @@
 //! Dropping a call's future takes it out of the queue.
 //!
 //! The room for an instance is an estimate: twice what recent calls have needed. If running calls
-//! outgrow the limit anyway, they wait for each other (`memory/crowd.rs`).
+//! outgrow the limit anyway, they wait for each other (`memory/crowd.rs`). Calls that have
+//! stopped growing, such as streams, count only with what they use.
 //!
 //! An instance of a WASI 0.3 service keeps its slot for life, and takes further requests meanwhile
 //! (`http/reuse.rs`). Any other instance has a slot only during a call (`instance.rs`).
@@ -21,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_api::annotations::calls::InstanceReuse;
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use self::instance::{LiveInstance, NewInstance, Start};
@@ -40,6 +42,9 @@ const POOLED_IDLE_MAX: Duration = Duration::from_secs(10);
 /// How often the first waiting call looks for room. The pool is not told when the limit rises, or
 /// when another component of an application frees memory.
 const ROOM_RETRY: Duration = Duration::from_millis(250);
+/// After this many retries without growth, the running calls are assumed to need no more memory. A
+/// call that waits for a backend before it allocates must not look like that too soon.
+const SETTLED_RETRIES: u32 = 8;
 /// The weight of the latest call in the average need is one divided by this.
 const AVERAGED_CALLS: u64 = 4;
 
@@ -56,7 +61,30 @@ pub(crate) struct Admission {
     instances: OnceLock<Arc<Instances>>,
     /// The average memory that recent calls have needed, or 0 before the first instance exists.
     typical_bytes: AtomicU64,
+    /// The size of the latest new instance.
+    first_bytes: AtomicU64,
+    plateau: Mutex<Plateau>,
     private_pool: PoolKeeper,
+}
+
+/// The most memory that was in use since a call last left the queue, and for how many retries that
+/// has not risen.
+#[derive(Default)]
+struct Plateau {
+    bytes: u64,
+    retries: u32,
+}
+
+impl Plateau {
+    /// Counts a retry. Returns `true` once for every [`SETTLED_RETRIES`] without growth.
+    fn has_settled(&mut self, used_bytes: u64) -> bool {
+        if used_bytes > self.bytes {
+            self.bytes = used_bytes;
+            self.retries = 0;
+        }
+        self.retries = (self.retries + 1) % SETTLED_RETRIES;
+        self.retries == 0
+    }
 }
 
 /// How a call waits.
@@ -158,6 +186,8 @@ impl Admission {
             pool: Pool::new(),
             instances: OnceLock::new(),
             typical_bytes: AtomicU64::new(0),
+            first_bytes: AtomicU64::new(0),
+            plateau: Mutex::default(),
             private_pool: PoolKeeper::default(),
         })
     }
@@ -252,13 +282,17 @@ impl Admission {
         container: &Arc<Container>,
         wait: Wait,
     ) -> Result<Admitted, NotAdmitted> {
-        let has_room = |running: u32| self.has_room(&container.account.memory, running);
+        let memory = &container.account.memory;
         let ticket = self.pool.enqueue(wait.weight, wait.turn).await?;
+        let mut fits_anyway = false;
         let idle = loop {
+            let has_room = |running: u32| fits_anyway || self.has_room(memory, running);
             if let Ok(admitted) = timeout(ROOM_RETRY, ticket.admit(&has_room)).await {
                 break admitted?;
             }
+            fits_anyway = self.fits_beside_settled_calls(memory);
         };
+        *self.plateau.lock() = Plateau::default();
         let slot = Slot::new(self);
         if let Some(idle) = idle {
             return Ok(slot.with(Start::Idle(idle)));
@@ -328,10 +362,29 @@ impl Admission {
         promised.saturating_add(each) <= memory.tightest_limit()
     }
 
+    /// Returns whether the running calls have stopped growing, and a typical one fits beside what
+    /// they use. They then also lower the estimate, as they would by ending, because they may never.
+    fn fits_beside_settled_calls(&self, memory: &MemoryAccount) -> bool {
+        let used = memory.used();
+        let is_estimated = self.instance_memory.is_none() && !memory.crowd.is_waiting();
+        if !is_estimated || !self.plateau.lock().has_settled(used) {
+            return false;
+        }
+        let each = used / self.pool.size().max(1);
+        if each < self.typical_bytes.load(Ordering::Relaxed) {
+            self.record_need(each);
+        }
+        let typical = self.typical_bytes.load(Ordering::Relaxed);
+        // Streams must not fill the limit, or the probes would fail.
+        let for_probe = 2 * self.first_bytes.load(Ordering::Relaxed);
+        typical > 0 && used + typical + for_probe <= memory.tightest_limit()
+    }
+
     /// Notes the size of a new instance, which is the estimate until a call has ended.
     pub(crate) fn record_first_size(&self, bytes: u64) {
         // A component may have no memory at all.
         let bytes = bytes.max(1);
+        self.first_bytes.store(bytes, Ordering::Relaxed);
         if self.typical_bytes.fetch_max(bytes, Ordering::Relaxed) == 0 {
             self.pool.reconsider();
         }
@@ -407,15 +460,19 @@ impl Admission {
         !has_leftovers
     }
 
-    /// Returns whether an instance must take no more calls, because it has used more than half of
-    /// the room that it had to grow. For a shared instance, the log says so.
-    pub(crate) fn retires(&self, container: &Container, first_bytes: u64, held_bytes: u64) -> bool {
+    /// Returns half of the room that an instance has to grow, in bytes.
+    pub(crate) fn growth_max(&self, container: &Container, first_bytes: u64) -> u64 {
         let limit = container.account.memory.limit();
         let share = limit.map(|limit| limit / self.pool.size().max(1));
         let memory_limit = self.instance_memory.into_iter().chain(share).min();
-        let growth_limit =
-            memory_limit.map_or(GROWTH_MAX, |limit| limit.saturating_sub(first_bytes) / 2);
-        let has_outgrown = held_bytes.saturating_sub(first_bytes) > growth_limit;
+        memory_limit.map_or(GROWTH_MAX, |limit| limit.saturating_sub(first_bytes) / 2)
+    }
+
+    /// Returns whether an instance must take no more calls, because it has grown too much. For a
+    /// shared instance, the log says so.
+    pub(crate) fn retires(&self, container: &Container, first_bytes: u64, held_bytes: u64) -> bool {
+        let growth_max = self.growth_max(container, first_bytes);
+        let has_outgrown = held_bytes.saturating_sub(first_bytes) > growth_max;
         if has_outgrown && self.reuse == InstanceReuse::Shared {
             container.stderr().line(&format!(
                 "the shared instance has grown to {held_bytes} bytes; the next call gets a new one"

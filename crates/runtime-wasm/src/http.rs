@@ -12,3 +12,4 @@ pub(crate) mod reuse;
 pub(crate) mod router;
 pub(crate) mod service;
 pub(crate) mod trigger;
+pub(crate) mod uploads;

@@ -358,6 +358,8 @@ pub(crate) struct InstanceMemory {
     desired: u64,
     /// Whether the instance handles several requests, so that its size is not one request's fault.
     pub(crate) has_several_requests: bool,
+    /// What earlier requests have added to `held`, which is not the current one's fault either.
+    inherited: u64,
 }
 
 impl InstanceMemory {
@@ -372,12 +374,18 @@ impl InstanceMemory {
             is_in_crowd: false,
             desired: 0,
             has_several_requests: false,
+            inherited: 0,
         }
     }
 
     /// Marks a new instance as one of those that handle the container's calls.
     pub(crate) fn join_crowd(&mut self) {
         self.is_in_crowd = true;
+    }
+
+    /// Records that a request begins in an instance that had `first_bytes` when it was new.
+    pub(crate) fn begin_request(&mut self, first_bytes: u64) {
+        self.inherited = self.held.saturating_sub(first_bytes);
     }
 
     /// Makes the instance borrow whatever exceeds its container's request.

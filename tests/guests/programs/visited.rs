@@ -28,6 +28,12 @@ impl wasip2::exports::http::incoming_handler::Guest for Visited {
                 sleep(Duration::from_millis(20));
             }
             "/leak" => std::mem::forget(black_box(Vec::<u8>::with_capacity(1 << 20))),
+            "/read" => {
+                let body = request.consume().unwrap();
+                let stream = body.stream().unwrap();
+                eprintln!("request {seen} reads");
+                while stream.blocking_read(4096).is_ok() {}
+            }
             "/sleep" => sleep(Duration::from_secs(number)),
             "/trap" => panic!("asked to"),
             "/spin" => {

@@ -148,6 +148,8 @@ pub(crate) async fn enter(start: Start, work: Work<'_>) -> wasmtime::Result<Done
 
     let mut store = Arc::clone(&live.store.0).try_lock_owned()?;
     store.data_mut().set_call(Some(scope));
+    let memory = &mut store.data_mut().memory.instance;
+    memory.begin_request(live.first_bytes);
     let fuel_left = work.fuel.map(|fuel| fuel.saturating_sub(work.meter.fuel()));
     refuel(&mut store, fuel_left)?;
     let called = closure(CallStore(store), live.instance).await;

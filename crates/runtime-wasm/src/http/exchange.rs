@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 use wasmtime_wasi_http::{Error, WasiBody};
 
 use crate::http::progress::Progress;
+use crate::http::uploads::Upload;
 
 /// How much of an unread request body is discarded so that the connection can be reused. Go uses
 /// the same limit.
@@ -122,6 +123,7 @@ impl Exchanges {
             body: Some(body),
             exchanges,
             progress: None,
+            upload: None,
         }
     }
 
@@ -225,6 +227,8 @@ pub(crate) struct RequestBody {
     /// Present until the body is read to its end.
     exchanges: Option<Arc<Exchanges>>,
     progress: Option<Arc<Progress>>,
+    /// Set if a client of the service has a body to send.
+    pub(crate) upload: Option<Arc<Upload>>,
 }
 
 impl RequestBody {
@@ -234,6 +238,7 @@ impl RequestBody {
             body: Some(Source::Connection(body)),
             exchanges: None,
             progress: None,
+            upload: None,
         }
     }
 
@@ -255,7 +260,14 @@ impl Body for RequestBody {
         let Some(body) = &mut this.body else {
             return Poll::Ready(None);
         };
-        let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
+        let mut poll = |cx: &mut Context<'_>| Pin::new(&mut *body).poll_frame(cx);
+        let frame = ready!(match &this.upload {
+            Some(upload) => upload.poll(cx, poll),
+            None => poll(cx),
+        });
+        if let (Some(Ok(frame)), Some(upload)) = (&frame, &this.upload) {
+            upload.record(frame.data_ref().map_or(0, Bytes::len));
+        }
         if let (Some(Ok(_)), Some(progress)) = (&frame, &this.progress) {
             progress.advance();
         }
@@ -282,6 +294,9 @@ impl Body for RequestBody {
 /// after the response without warning, and the client would lose its next request.
 impl Drop for RequestBody {
     fn drop(&mut self) {
+        if let Some(upload) = &self.upload {
+            upload.stop_waiting();
+        }
         let (Some(exchanges), Some(body)) = (self.exchanges.take(), self.body.take()) else {
             return;
         };

@@ -16,6 +16,9 @@
 //! The requests of one instance interleave only where the guest yields, so a long computation
 //! delays the other requests that the instance has taken.
 //!
+//! Requests that outgrow the memory limit in one instance all fail with it. Instances then take
+//! fewer at once (`reuse/concurrency.rs`).
+//!
 //! While tracing is on, an instance takes a request only once all its tasks have finished. A host
 //! function cannot tell which task has called it, so its span would have no certain parent.
 //!
@@ -28,6 +31,8 @@
 //! - Its worker stays available when a guest waits and then spins, so new requests queue behind
 //!   that guest.
 //! - Its worker runs a queued request even if the client has left.
+
+mod concurrency;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -52,6 +57,7 @@ use wasmtime_wasi_http::p3::bindings::http::types::ErrorCode;
 use wasmtime_wasi_http::p3::bindings::{Service, ServicePre};
 use wasmtime_wasi_http::{WasiBody, WasiHttpView as _, p3};
 
+use self::concurrency::Concurrency;
 use crate::container::guest::{Guest, charge_fuel, finish_run};
 use crate::cpu::meter::Meter;
 use crate::cpu::slices;
@@ -90,6 +96,7 @@ struct Waiting {
     /// The instances that can take a request. The last one is preferred, because it ran most
     /// recently and its memory is still warm.
     free: Vec<Arc<Worker>>,
+    concurrency: Concurrency,
 }
 
 impl fmt::Debug for Waiting {
@@ -129,6 +136,10 @@ pub(crate) struct Worker {
 struct Load {
     /// The number of open requests.
     taken: usize,
+    /// The highest number so far.
+    taken_peak: usize,
+    /// The dispatcher's limit, as of the last time that the instance asked for a request.
+    concurrency: Concurrency,
     /// The number of requests taken in the instance's lifetime.
     given: usize,
     /// How many of those have had their handler return.
@@ -275,7 +286,7 @@ impl Worker {
     /// Records that a request's client is gone. `finished` says whether it got the whole response.
     fn leave(&self, finished: bool) {
         let mut load = self.load.lock();
-        let was_full = load.taken == CONCURRENT_REQUESTS_MAX;
+        let was_full = !load.has_capacity();
         load.taken -= 1;
         // A shared instance keeps its state when a client leaves a stream, which is how most end.
         let is_harmless = self.reuse == InstanceReuse::Shared && !load.has_unanswered();
@@ -341,7 +352,7 @@ impl Load {
     }
 
     fn has_capacity_beyond(&self, queued: usize) -> bool {
-        !self.closed && self.taken + queued < CONCURRENT_REQUESTS_MAX
+        !self.closed && self.taken + queued < self.concurrency.limit()
     }
 
     fn has_unanswered(&self) -> bool {
@@ -350,6 +361,7 @@ impl Load {
 
     fn take(&mut self, reuse: InstanceReuse) {
         self.taken += 1;
+        self.taken_peak = self.taken_peak.max(self.taken);
         self.given += 1;
         self.unattended_since = None;
         self.closed |= match reuse {
@@ -475,6 +487,7 @@ impl Dispatcher {
         waiting.forget(worker);
         worker.keeps_queue.store(false, Ordering::Release);
         let mut load = worker.load.lock();
+        load.concurrency = waiting.concurrency;
         if !may_take || !load.has_capacity() {
             drop(load);
             waiting.withdraw(worker);
@@ -499,6 +512,21 @@ impl Dispatcher {
         worker.waits.store(true, Ordering::Release);
         waiting.free.push(Arc::clone(worker));
         None
+    }
+
+    /// Lowers the concurrency, because an instance has failed for lack of memory.
+    fn record_crowded_out(&self, worker: &Worker) {
+        let requests = worker.load.lock().taken_peak;
+        self.0.lock().concurrency.lower(worker.reuse, requests);
+    }
+
+    /// Notes how much an instance has grown, in case that shows that it could take more requests.
+    fn record_growth(&self, worker: &Worker, first_bytes: u64, sizes: &dyn Sizes) {
+        let concurrency = worker.load.lock().concurrency;
+        if let Some(growth) = concurrency.full_growth(worker.meter.peak_memory() - first_bytes) {
+            let growth_max = sizes.growth_max(first_bytes);
+            self.0.lock().concurrency.record(growth, growth_max);
+        }
     }
 
     /// Removes an instance that has exited or will be busy for a while.
@@ -621,6 +649,8 @@ pub(crate) trait Sizes: Sync {
     fn record_first_size(&self, bytes: u64);
     /// Notes what a request would have needed in a new instance.
     fn record_need(&self, bytes: u64);
+    /// Returns how much an instance may grow before it takes no more requests.
+    fn growth_max(&self, first_bytes: u64) -> u64;
     /// Returns whether an instance has grown too much to take more requests.
     fn retires(&self, first_bytes: u64, held_bytes: u64) -> bool;
 }
@@ -661,6 +691,9 @@ pub(crate) async fn work(
             handle_requests(accessor, &service, worker, first, dispatcher, sizes).await
         })
         .await;
+    if worker.meter.is_crowded_out() {
+        dispatcher.record_crowded_out(worker);
+    }
     let worked = finish_run(&mut store, worked.flatten()).await;
     worked.inspect(|()| failing.disarm())
 }
@@ -698,7 +731,7 @@ async fn handle_requests(
     let mut recorded_bytes = first_bytes;
     let function = *service.wasi_http_handler().func_handle().func();
     let mut in_flight = FuturesUnordered::new();
-    in_flight.push(handle_job(accessor, service, worker, first));
+    in_flight.push(handle_job(accessor, service, worker, first, first_bytes));
     // Use one timer for the instance's whole life, and recheck the deadline when it fires.
     let mut timer = pin!(tokio::time::sleep(IDLE_MAX));
     let mut idle_since = None;
@@ -713,6 +746,13 @@ async fn handle_requests(
                 let held_bytes = worker.meter.peak_memory();
                 let growth = held_bytes - std::mem::replace(&mut recorded_bytes, held_bytes);
                 sizes.record_need(first_bytes + growth);
+                dispatcher.record_growth(worker, first_bytes, sizes);
+                // An instance frees its memory only by exiting.
+                if worker.reuse == InstanceReuse::Pooled
+                    && accessor.with(|mut access| access.data_mut().memory.instance.is_needed())
+                {
+                    worker.load.lock().closed = true;
+                }
                 continue;
             }
             let held_bytes = worker.meter.peak_memory();
@@ -740,7 +780,7 @@ async fn handle_requests(
             if let Some(job) = dispatcher.next(worker, may_take) {
                 slices::begin_request();
                 idle_since = None;
-                in_flight.push(handle_job(accessor, service, worker, job));
+                in_flight.push(handle_job(accessor, service, worker, job, first_bytes));
                 continue;
             }
             if !in_flight.is_empty() || accessor.poll_no_interesting_tasks(cx).is_pending() {
@@ -780,6 +820,7 @@ async fn handle_job(
     service: &Service,
     worker: &Worker,
     job: Job,
+    first_bytes: u64,
 ) -> wasmtime::Result<()> {
     let Job {
         request,
@@ -788,7 +829,9 @@ async fn handle_job(
     } = job;
     let has_several_requests = worker.load.lock().taken > 1;
     let (request, sent) = accessor.with(|mut access| {
-        access.data_mut().memory.instance.has_several_requests = has_several_requests;
+        let memory = &mut access.data_mut().memory.instance;
+        memory.has_several_requests = has_several_requests;
+        memory.begin_request(first_bytes);
         set_parent(access.data_mut().observer().parent_in(request.headers()));
         let (request, sent) = p3::Request::from_http(access.data_mut().http().hooks, request);
         (request, Box::pin(sent) as Sent)

@@ -25,6 +25,7 @@ use coracle_runtime::{
 };
 use coracle_sandbox::clients::Clients;
 use http::{Request, Response, StatusCode};
+use http_body::Body as _;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::server::conn::http1::{self, Parts};
@@ -45,6 +46,7 @@ use crate::http::exchange::{Exchanges, RequestBody, Source};
 use crate::http::http2::{self, Admitted};
 use crate::http::read_ahead::ReadAhead;
 use crate::http::reuse::Dispatcher;
+use crate::http::uploads::Uploads;
 use crate::memory::NoMemoryForCall;
 use crate::memory::permits::Instances;
 use crate::network::{HttpService, pipe};
@@ -102,6 +104,7 @@ pub(crate) struct Service {
     connections: Arc<Semaphore>,
     clients: Arc<Clients>,
     streams: Arc<Semaphore>,
+    uploads: Arc<Uploads>,
     /// The ports that the service has opened in another runtime's sandbox. They close when it stops
     /// listening.
     outside: Mutex<Vec<OpenPort>>,
@@ -134,6 +137,7 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
         clients: Arc::default(),
         streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+        uploads: Arc::default(),
         outside: Mutex::default(),
         fatal: watch::Sender::new(None),
     }
@@ -311,13 +315,18 @@ impl Service {
         });
     }
 
+    /// A client that has stopped reading or sending must not keep an instance that others wait for.
+    fn disconnect_stalled_clients(&self) {
+        self.buffers().give_back(u64::MAX);
+        self.uploads.disconnect_stalled();
+    }
+
     /// Tells the node whenever the service becomes overloaded, or recovers.
     async fn watch_load(&self) -> Infallible {
         let mut reported = None;
         let watching = self.backlog().watch(|overload| {
-            // A client that has stopped reading must not keep an instance that others wait for.
             if self.backlog().queued() > 0 {
-                self.buffers().give_back(u64::MAX);
+                self.disconnect_stalled_clients();
             }
             if std::mem::replace(&mut reported, overload) != overload {
                 let id = self.container.id().clone();
@@ -534,6 +543,9 @@ impl Service {
         let observed = self.container.account.observer.begin(&mut request, from);
         // A probe does not wait behind clients, or they could get the container restarted.
         let origin = observed.as_ref().map_or(Origin::Probe, |_| Origin::Client);
+        if !request.body().is_end_stream() {
+            request.body_mut().upload = Some(self.uploads.begin(client.clone()));
+        }
         let transfer = if origin == Origin::Client {
             match self.buffers().admit(REQUEST_BYTES, client).await {
                 Ok(transfer) => Some(transfer),

@@ -32,7 +32,8 @@ fn crowded_limit(instance: &InstanceMemory, error: &wasmtime::Error) -> Option<u
     else {
         return None;
     };
-    let is_blameless = instance.desired <= limit || instance.has_several_requests;
+    let own_bytes = instance.desired.saturating_sub(instance.inherited);
+    let is_blameless = own_bytes <= limit || instance.has_several_requests;
     (instance.is_in_crowd && is_blameless).then_some(limit)
 }
 

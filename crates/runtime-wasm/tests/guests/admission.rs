@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use coracle_runtime::budget::SpareMemory;
-use coracle_runtime::{ContainerId, ProbeAction, ProbeResult, Runtime as _, StreamSpec};
+use coracle_runtime::{
+    ByteStream, ContainerId, ProbeAction, ProbeResult, Runtime as _, StreamSpec,
+};
 use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt};
+use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt};
 
 use crate::support::{POD, World, block_on, component, spec};
 use crate::wasi3::{self, get, request, split};
@@ -61,6 +63,13 @@ fn crowd(world: &World, connections: usize, path: &str) -> Vec<u16> {
     })))
 }
 
+/// Sends some text over a new connection, and keeps that open.
+fn send(world: &World, text: &str) -> Compat<ByteStream> {
+    let mut stream = world.open(8080).unwrap().compat();
+    block_on(stream.write_all(text.as_bytes())).unwrap();
+    stream
+}
+
 /// Returns how many requests the instance that answers has seen.
 fn seen(world: &World, path: &str) -> u32 {
     let (status, body) = get(world, path);
@@ -106,6 +115,77 @@ fn requests_that_outgrow_the_limit_only_together_do_not_get_the_container_killed
             assert_eq!(get(&world, "/count").0, 200, "{version:?} {reuse}");
         }
     }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn requests_wait_once_they_have_outgrown_the_limit_in_one_instance() {
+    for reuse in ["pooled", "shared"] {
+        let (world, id) = serving(Wasi::Three, reuse, 128);
+        assert_eq!(get(&world, "/count").0, 200);
+        let wave = || crowd(&world, 32, "/hold-later?10");
+        // Requests that happen to spread over several instances do not fail.
+        (0..5).find(|_| wave().contains(&503));
+        let statuses = wave();
+        let log = world.log(&id, "stderr");
+        assert_eq!(statuses, [200; 32], "{reuse}: {log}");
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_small_stream_does_not_keep_others_out_after_large_requests() {
+    for version in VERSIONS {
+        let (world, _) = serving(version, "fresh", 128);
+        for _ in 0..8 {
+            assert_eq!(get(&world, "/hold?50").0, 200);
+        }
+        let mut stream = send(&world, &request("/drip?100"));
+        block_on(stream.read_u8()).unwrap();
+        assert_eq!(get(&world, "/count").0, 200, "{version:?}");
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_request_is_not_blamed_for_what_earlier_ones_have_leaked() {
+    for version in VERSIONS {
+        for reuse in ["pooled", "shared"] {
+            let (world, _) = serving(version, reuse, 128);
+            while seen(&world, "/leak") < 50 {}
+            assert_eq!(get(&world, "/hold?85").0, 503, "{version:?} {reuse}");
+            assert_eq!(get(&world, "/hold?85").0, 200, "{version:?} {reuse}");
+        }
+    }
+}
+
+const UNFINISHED_UPLOAD: &str = "POST /read HTTP/1.1\r\nhost: web\r\ncontent-length: 1000\r\n\r\nx";
+
+#[needs_wasm_targets]
+#[test]
+fn clients_that_stop_sending_make_room_for_waiting_requests() {
+    for version in VERSIONS {
+        let (world, id) = serving(version, "fresh", 16);
+        let _stalled = [(); 20].map(|()| send(&world, UNFINISHED_UPLOAD));
+        world.wait_for_log_times(&id, "stderr", "reads", 20);
+        assert_eq!(get(&world, "/count").0, 200, "{version:?}");
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_client_that_stops_sending_does_not_fail_the_probes_of_a_shared_instance() {
+    let (world, id) = serving(Wasi::Two, "shared", 128);
+    let _stalled = send(&world, UNFINISHED_UPLOAD);
+    world.wait_for_log(&id, "stderr", "reads");
+    let probe = ProbeAction::Http {
+        host: None,
+        port: 8080,
+        path: "/count".into(),
+        https: false,
+        headers: Vec::new(),
+    };
+    assert_eq!(world.probe(probe), ProbeResult::Success);
 }
 
 #[needs_wasm_targets]

@@ -61,6 +61,7 @@ impl Service {
             connections: Arc::clone(&self.connections),
             clients: Arc::clone(&self.clients),
             streams: Arc::clone(&self.streams),
+            uploads: Arc::clone(&self.uploads),
             outside: Mutex::default(),
             fatal: self.fatal.clone(),
         })

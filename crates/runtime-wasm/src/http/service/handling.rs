@@ -78,6 +78,10 @@ impl Service {
     }
 
     async fn admit(&self, origin: Origin) -> Result<Admitted, NotAdmitted> {
+        // A probe gives up before the next sample of the backlog.
+        if origin == Origin::Probe {
+            self.disconnect_stalled_clients();
+        }
         let wait = Wait {
             turn: origin.turn(),
             weight: 1,
@@ -301,6 +305,10 @@ impl Sizes for Service {
 
     fn record_need(&self, bytes: u64) {
         self.admission.record_need(bytes);
+    }
+
+    fn growth_max(&self, first_bytes: u64) -> u64 {
+        self.admission.growth_max(&self.container, first_bytes)
     }
 
     fn retires(&self, first_bytes: u64, held_bytes: u64) -> bool {

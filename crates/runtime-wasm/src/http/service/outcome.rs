@@ -22,6 +22,7 @@ use crate::cpu::meter::Meter;
 use crate::http::exchange::RequestBody;
 use crate::http::progress::{Progress, Stalled};
 use crate::http::reuse::Ticket;
+use crate::http::uploads::Upload;
 
 /// The maximum number of characters of a path in the log.
 const PATH_MAX: usize = 256;
@@ -57,6 +58,7 @@ pub(super) struct Outcome {
     method: Method,
     uri: Uri,
     pub(super) progress: Arc<Progress>,
+    upload: Option<Arc<Upload>>,
     pub(super) handler: Option<Handler>,
     /// Set when the client first has to wait.
     timer: Option<Pin<Box<Sleep>>>,
@@ -75,6 +77,7 @@ impl Outcome {
             method: request.method().clone(),
             uri: request.uri().clone(),
             progress,
+            upload: request.body().upload.clone(),
             handler: None,
             timer: None,
             is_delivered: false,
@@ -256,6 +259,9 @@ impl Body for WatchedBody {
             Some(Ok(frame)) => {
                 outcome.progress.advance();
                 let length = frame.data_ref().map_or(0, Bytes::len);
+                if let Some(upload) = &outcome.upload {
+                    upload.record(length);
+                }
                 *missing = missing.map(|missing| missing.saturating_sub(length));
                 outcome.is_delivered |= frame.is_trailers() || is_complete(body, *missing);
             }

@@ -31,6 +31,19 @@ impl wasip3::exports::http::handler::Guest for Service {
                 wait_for(SECOND / 50).await;
                 count()
             }
+            "/hold-later" => {
+                wait_for(SECOND / 5).await;
+                let held = Vec::<u8>::with_capacity((number as usize) << 20);
+                let _held = std::hint::black_box(held);
+                wait_for(SECOND / 5).await;
+                count()
+            }
+            "/read" => {
+                let (mut asked, _) = Request::consume_body(request, wit_future::new(|| Ok(())).1);
+                eprintln!("request {seen} reads");
+                while asked.next().await.is_some() {}
+                count()
+            }
             "/leak" => {
                 std::mem::forget(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
                 count()
