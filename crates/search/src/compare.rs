@@ -1,6 +1,8 @@
 //! Captures the states of runs and describes their differences.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::slice::from_ref;
+use std::sync::Arc;
 
 use coracle_api::resources::{
     CONTROLLER_REVISIONS, ENDPOINT_SLICES, ENDPOINTS, EVENTS, IP_ADDRESSES, JOBS, LEASES,
@@ -18,6 +20,9 @@ use super::noise::{Difference, OrderedField, Revisions, Stored, classify, differ
 const VALUE_SHOWN: usize = 60;
 /// How many characters it shows before the first one that differs, if the start is left out.
 const CONTEXT_SHOWN: usize = 20;
+/// The maximum number of an object's earlier versions that a run keeps. A controller that is in a
+/// loop makes thousands.
+const VERSIONS_MAX: usize = 256;
 /// Stands for a name that the controller picks at random.
 const RANDOM_NAME: &str = "*";
 
@@ -56,6 +61,8 @@ pub(super) struct State {
     /// How many times each claim's deletion has started.
     claims_deleted: BTreeMap<ObjectKey, usize>,
     revisions: Revisions,
+    /// The versions that each object has had earlier in the run.
+    replaced: BTreeMap<ObjectKey, VecDeque<Arc<Object>>>,
 }
 
 impl State {
@@ -66,6 +73,7 @@ impl State {
             deleted: BTreeSet::new(),
             claims_deleted: BTreeMap::new(),
             revisions: Revisions::default(),
+            replaced: BTreeMap::new(),
         }
     }
 
@@ -86,6 +94,13 @@ impl State {
                 && owners.iter().all(|owner| owner.kind != "Pod");
             if is_claim && !old.is_terminating() && new.is_none_or(|new| new.is_terminating()) {
                 *self.claims_deleted.entry(general_key(&old)).or_default() += 1;
+            }
+            if !is_derived(&old) {
+                let versions = self.replaced.entry(old.key().clone()).or_default();
+                if versions.len() == VERSIONS_MAX {
+                    versions.pop_front();
+                }
+                versions.push_back(old);
             }
         }
         if view.revision() > self.view.revision() {
@@ -332,16 +347,79 @@ impl Comparison {
             .collect()
     }
 
-    /// Describes the objects and fields that exist in only one of two fault-free runs, apart from
-    /// random names. They are no sign of chance: most likely, one run did not wait long enough.
-    pub(super) fn disagreements(&self, one: &[State], other: &[State]) -> Vec<String> {
+    /// Returns a comparison that has learned only from these two fault-free runs.
+    fn trial(&self, one: &[State], other: &[State]) -> Self {
         let mut trial = Self {
             ignored: self.ignored.clone(),
             ..Self::default()
         };
         trial.learn(one, other);
+        trial
+    }
+
+    /// Describes the differences between two fault-free runs that are no sign of chance: most
+    /// likely, one run did not wait long enough.
+    pub(super) fn disagreements(&self, one: &[State], other: &[State]) -> Vec<String> {
+        let mut found = self.unmatched(one, other);
+        for (one, other) in one.iter().zip(other) {
+            found.extend(self.outdated_fields(one, other));
+            found.extend(self.outdated_fields(other, one));
+        }
+        found.into_iter().collect()
+    }
+
+    /// Returns whether a fault-free run has nothing left to wait for, judging by an earlier one.
+    pub(super) fn has_caught_up(&self, state: &State, earlier: &State) -> bool {
+        let unmatched = self.unmatched(from_ref(earlier), from_ref(state));
+        unmatched.is_empty() && self.outdated_fields(state, earlier).is_empty()
+    }
+
+    /// Describes all fields that differ between two fault-free runs.
+    pub(super) fn varying_fields(&self, one: &[State], other: &[State]) -> BTreeSet<String> {
+        let mut found = BTreeSet::new();
         let Some(State { view, .. }) = one.last() else {
-            return Vec::new();
+            return found;
+        };
+        for (key, fields) in &self.trial(one, other).varying {
+            found.extend(fields.keys().map(|path| describe_field(view, key, path)));
+        }
+        found
+    }
+
+    /// Describes the fields in which `behind` still has a value that `ahead` has had and replaced,
+    /// such as the phase `Pending`. A password never has such a value, so it costs no further run.
+    fn outdated_fields(&self, behind: &State, ahead: &State) -> BTreeSet<String> {
+        let mut trial = self.trial(from_ref(behind), from_ref(ahead));
+        // The groups would otherwise hide the values of these fields.
+        let varying = std::mem::take(&mut trial.varying);
+        let [behind_groups, ahead_groups] = trial.groups([behind, ahead]);
+        let placeholders = Placeholders::of(ahead.objects());
+        let mut found = BTreeSet::new();
+        for old in ahead.replaced.values().flatten() {
+            let key = trial.group_key(&placeholders, old.key());
+            let Some(fields) = varying.get(&key) else {
+                continue;
+            };
+            let old = trial.flatten(&ahead.view, &placeholders, old);
+            for (path, value) in old.iter().filter(|(path, _)| fields.contains_key(*path)) {
+                let has_value = |groups: &Groups| {
+                    let mut group = groups.get(&key).into_iter().flatten();
+                    group.any(|flat| flat.get(path) == Some(value))
+                };
+                if has_value(&behind_groups) && !has_value(&ahead_groups) {
+                    found.insert(describe_field(&ahead.view, &key, path));
+                }
+            }
+        }
+        found
+    }
+
+    /// Describes the objects and fields that exist in only one of two fault-free runs, apart from
+    /// random names.
+    fn unmatched(&self, one: &[State], other: &[State]) -> BTreeSet<String> {
+        let trial = self.trial(one, other);
+        let Some(State { view, .. }) = one.last() else {
+            return BTreeSet::new();
         };
         let mut found = BTreeSet::new();
         for pair in trial.pairs(one, other) {
@@ -355,10 +433,10 @@ impl Comparison {
         }
         for (key, fields) in &trial.varying {
             for (path, _) in fields.iter().filter(|(_, is_optional)| **is_optional) {
-                found.insert(format!("{path} of {}", describe(view, key)));
+                found.insert(describe_field(view, key, path));
             }
         }
-        found.into_iter().collect()
+        found
     }
 
     /// Learns what is random, such as passwords, by comparing the states of two fault-free runs.
@@ -515,6 +593,10 @@ impl Comparison {
         problems.retain(|problem| !self.is_noise(problem));
         problems
     }
+}
+
+fn describe_field(view: &View, key: &ObjectKey, path: &str) -> String {
+    format!("{path} of {}", describe(view, key))
 }
 
 /// An object's key, with `*` for the generated part of its name.

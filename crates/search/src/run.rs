@@ -9,7 +9,6 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -120,7 +119,7 @@ pub struct Scenario {
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose<'a> {
     /// It records the state, after the full quiet period. If `earlier` has the states of another
-    /// such run, it first gives the controller time to create and delete the same things.
+    /// such run, it first gives the controller time to get as far.
     Record { earlier: &'a [State] },
     /// It requires these states.
     Compare { expected: &'a [State] },
@@ -380,10 +379,9 @@ impl Running<'_> {
                     problems.extend(remains::find(&journal, &state, comparison));
                     is_idle = idle::check(&journal).is_err();
                 }
-                let agrees = earlier.get(index).is_none_or(|earlier| {
-                    let found = comparison.disagreements(from_ref(earlier), from_ref(&state));
-                    found.is_empty()
-                });
+                let agrees = earlier
+                    .get(index)
+                    .is_none_or(|earlier| comparison.has_caught_up(&state, earlier));
                 if problems.is_empty() && !is_idle && agrees {
                     break;
                 }

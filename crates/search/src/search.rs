@@ -29,9 +29,12 @@ pub const SECOND_FAULTS_MAX: usize = 100;
 /// a map with two entries only one time in eight, and this many runs miss that once in 200
 /// searches.
 const ORDER_RUNS_MAX: u64 = 40;
-/// The maximum number of fault-free runs that are repeated because two disagree in what exists.
+/// The maximum number of fault-free runs that are repeated because two disagree.
 /// Either of them may have been too short, and so may one repetition.
 const REPETITIONS_MAX: usize = 4;
+/// The maximum number of further fault-free runs that confirm a field on which the repeated runs
+/// agree. With these, a random choice between two values passes for fixed one time in 16.
+const CONFIRMATIONS_MAX: u64 = 4;
 /// The maximum number of plans that are named as inconclusive.
 const PLANS_SHOWN: usize = 3;
 /// The maximum number of replicas. Two already show what leader election can get wrong.
@@ -63,7 +66,7 @@ pub struct SearchSummary {
     /// | `step/N` | No conclusive run had a fault in this step. Step 0 is the controller's start. |
     /// | `skipped-runs` | The limit on all runs, or on their time, has left some out. |
     /// | `inconclusive-runs` | Some runs were inconclusive. |
-    /// | `unstable-fields` | The runs without faults kept disagreeing about what exists. |
+    /// | `unstable-fields` | The runs without faults kept disagreeing about what exists, or about how far a value gets. |
     pub untested: Untested,
 }
 
@@ -259,7 +262,7 @@ impl Search {
         let unstable = self.repeat_until_agreement(&mut expected, &mut other)?;
         if !unstable.is_empty() {
             let reason = format!(
-                "only some runs without faults have {}",
+                "the runs without faults keep disagreeing about {}",
                 line(&unstable.join(", "))
             );
             untested.add("unstable-fields", reason);
@@ -336,9 +339,9 @@ impl Search {
         }
     }
 
-    /// Repeats two fault-free runs in turn until the same objects and fields exist in both. What
-    /// one of them lacks would otherwise pass for random, and hide a bug that loses it. Returns
-    /// what they still disagree about.
+    /// Repeats two fault-free runs in turn until both have got equally far. What one of them
+    /// has not reached would otherwise pass for random, and hide a bug that loses it. Returns what
+    /// they still disagree about.
     fn repeat_until_agreement(
         &self,
         expected: &mut Run,
@@ -346,12 +349,14 @@ impl Search {
     ) -> Result<Vec<String>, SearchFailure> {
         let comparison = &self.scenario.comparison;
         let mut disagreements = comparison.disagreements(&expected.states, &other.states);
+        let mut doubtful = comparison.varying_fields(&expected.states, &other.states);
+        doubtful.retain(|field| disagreements.contains(field));
         for repetition in 0..REPETITIONS_MAX {
             let Some(example) = disagreements.first() else {
                 break;
             };
             (self.progress)(&format!(
-                "repeating a run without faults, because only one has {example}"
+                "repeating a run without faults, because two disagree about {example}"
             ));
             // The later run has already waited for what the earlier one has.
             if repetition.is_multiple_of(2) {
@@ -359,6 +364,21 @@ impl Search {
             } else {
                 *other = self.record(self.seed.wrapping_add(1), &expected.states)?;
             }
+            disagreements = comparison.disagreements(&expected.states, &other.states);
+        }
+        // A random value with few choices may have made the runs agree by chance.
+        for confirmation in 1..=CONFIRMATIONS_MAX {
+            let Some(example) = doubtful.first() else {
+                break;
+            };
+            let varying = comparison.varying_fields(&expected.states, &other.states);
+            if !disagreements.is_empty() || !varying.is_disjoint(&doubtful) {
+                break;
+            }
+            (self.progress)(&format!(
+                "repeating a run without faults, to see if {example} is random"
+            ));
+            *other = self.record(self.seed.wrapping_add(1 + confirmation), &expected.states)?;
             disagreements = comparison.disagreements(&expected.states, &other.states);
         }
         Ok(disagreements)

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use coracle::testing::{Effect, Search};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{INPUT, SECOND_INPUT, ownerless_key, patch, reconciler, without_steps};
+use super::{INPUT, SECOND_INPUT, create, ownerless_key, patch, reconciler, without_steps};
 
 /// This is far longer than the quiet period, so the run ends during the stall.
 const STALL: Duration = Duration::from_hours(1);
@@ -72,6 +73,64 @@ fn a_field_that_the_runs_without_faults_keep_disagreeing_about_is_not_tested() {
     let summary = failure.summary().unwrap_or_else(|| panic!("{failure}"));
     assert_eq!(summary.untested.names(), ["unstable-fields"], "{failure}");
     assert!(failure.to_string().contains("data.done"), "{failure}");
+}
+
+/// Searches with crashes in a controller that creates a key in the phase `Pending`, and then sets
+/// the phase that `phase` returns for the number of its start. It stalls if there is none.
+fn sets_a_phase(version: Version, phase: fn(usize) -> Option<&'static str>) -> Search {
+    let starts = AtomicUsize::new(0);
+    let controller = move |client: Client| {
+        let phase = phase(starts.fetch_add(1, Ordering::Relaxed) + 1);
+        let labeled = |phase| json!({"metadata": {"name": "key", "labels": {"phase": phase}}});
+        reconciler(client, move |_, client| async move {
+            let secrets = Api::<Secret>::default_namespaced(client.clone());
+            if version == Version::TrustsTheKey && secrets.get_opt("key").await?.is_some() {
+                return Ok(());
+            }
+            create(&client, labeled("Pending")).await?;
+            let Some(phase) = phase else {
+                return std::future::pending().await;
+            };
+            let patch = Patch::Merge(labeled(phase));
+            secrets
+                .patch("key", &PatchParams::default(), &patch)
+                .await?;
+            Ok(())
+        })
+    };
+    without_steps(controller)
+        .apply(INPUT)
+        .filter(|fault| fault.effect() == Effect::Crash)
+        .second_faults(0)
+}
+
+#[test]
+fn a_value_that_a_stall_leaves_unfinished_does_not_pass_for_random() {
+    let in_first_run: fn(usize) -> _ = |start| (start != 1).then_some("Ready");
+    let in_second_run: fn(usize) -> _ = |start| (start != 2).then_some("Ready");
+    for stall in [in_first_run, in_second_run] {
+        let failure = sets_a_phase(Version::TrustsTheKey, stall)
+            .run()
+            .unwrap_err();
+        assert_eq!(failure.plan().len(), 1, "{failure}");
+        assert!(failure.problems()[0].contains("Pending"), "{failure}");
+
+        sets_a_phase(Version::Correct, stall).run().unwrap();
+    }
+}
+
+#[test]
+fn a_random_value_with_few_choices_gives_no_false_alarm() {
+    let color = |start| Some(["red", "blue"][start % 2]);
+    sets_a_phase(Version::Correct, color).run().unwrap();
+}
+
+#[test]
+fn a_value_that_keeps_looking_unfinished_is_not_tested_although_two_runs_agree() {
+    let phase = |start| Some(["Ready", "Pending", "Pending"][(start - 1) % 3]);
+    let failure = sets_a_phase(Version::Correct, phase).run().unwrap_err();
+    let summary = failure.summary().unwrap_or_else(|| panic!("{failure}"));
+    assert_eq!(summary.untested.names(), ["unstable-fields"], "{failure}");
 }
 
 /// Both steps have a write, and the first has two.
