@@ -317,6 +317,59 @@ fn a_marked_situation_must_occur_under_some_seed() {
 }
 
 #[test]
+fn a_job_or_a_cron_job_that_outlasts_every_run_is_not_tested() {
+    async fn slow(context: Context) {
+        let _ = tokio::time::timeout(Duration::from_mins(1), context.termination()).await;
+    }
+    const SPEC: &str =
+        "{template: {spec: {restartPolicy: Never, containers: [{name: main, image: slow}]}}}";
+    let job = format!("kind: Job, spec: {SPEC}");
+    let cron_job =
+        format!("kind: CronJob, spec: {{schedule: 0 3 * * *, jobTemplate: {{spec: {SPEC}}}}}");
+    for (name, fields) in [("job/report", job), ("cronjob/report", cron_job)] {
+        let simulation = |seconds| {
+            let cluster = cluster().function("slow", slow);
+            let manifest =
+                format!("{{apiVersion: batch/v1, metadata: {{name: report}}, {fields}}}");
+            let simulation = Simulation::new(cluster, manifest).faults([]).seeds(2);
+            simulation.duration(Duration::from_secs(seconds))
+        };
+        let error = error(simulation(10));
+        let entry = format!("\n  {name}: it never finished; try a longer --duration");
+        assert!(error.contains(&entry), "{error}");
+        simulation(70).run().unwrap();
+    }
+}
+
+#[test]
+fn a_new_image_that_no_seed_rolls_out_is_not_tested() {
+    // The pod shows that it is not enough for the image to run elsewhere.
+    const MANIFEST: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {containers: [{name: main, image: db}]}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: canary}, spec: {containers: [{name: main, image: new}]}}
+";
+    let simulation = |plan: &str| {
+        Simulation::new(cluster().function("new", database), MANIFEST)
+            .duration(Duration::from_secs(2))
+            .update("db", "new")
+            .plan(plan.parse().unwrap())
+    };
+    let crash = "crash deployment/web at 1s";
+    let error = error(simulation(crash).seeds(2));
+    assert!(error.contains("\n  image/new: no seed rolled"), "{error}");
+    simulation(crash).seed(1).run().unwrap();
+    simulation("update db to new at 1s").seeds(2).run().unwrap();
+}
+
+#[test]
 fn a_time_budget_ends_the_seeds_but_lets_the_first_run() {
     let simulation = with_job("passes").faults([]).first_seed(7);
     let summary = simulation.time_budget(Duration::ZERO).run().unwrap();

@@ -11,7 +11,7 @@ use coracle_api::resources::{
     CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
     STATEFUL_SETS,
 };
-use coracle_api::typed::{Container, Job, Pod, Volume};
+use coracle_api::typed::{Container, CronJob, Job, Pod, Volume};
 use coracle_api::{GroupResource, Object, ObjectKey, Uid, phrases};
 use coracle_manifest::condition::{self, Condition, Progress};
 use coracle_node_driver::trace::lineage;
@@ -93,6 +93,29 @@ pub(crate) fn unready(view: &View) -> Option<ObjectKey> {
                 .find_map(|resource| find(resource, &is_rolling_out))
         })
         .or_else(|| find(&JOBS, &awaits_pod))
+}
+
+/// Returns the groups that have a Job in progress, and none that has finished.
+pub(crate) fn unfinished(view: &View) -> BTreeSet<FaultTarget> {
+    let mut in_progress = BTreeSet::new();
+    let mut finished = BTreeSet::new();
+    for job in view.list(&JOBS, None) {
+        let group = group_of(&lineage(view, job));
+        if Job(&value_of(view, job)).finished().is_some() {
+            finished.extend(group);
+        } else {
+            in_progress.extend(group);
+        }
+    }
+    // A CronJob may keep no history.
+    for cron_job in view.list(&CRON_JOBS, None) {
+        let value = value_of(view, cron_job);
+        if CronJob(&value).status().last_successful_time().is_some() {
+            finished.extend(workload_target(cron_job.key()));
+        }
+    }
+    in_progress.retain(|group| !finished.contains(group));
+    in_progress
 }
 
 /// Returns the name of an image that a container needs and the nodes lack.

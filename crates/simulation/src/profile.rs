@@ -30,6 +30,8 @@ pub(crate) struct Profile {
     pub(crate) first_starts: Vec<Start>,
     /// What the pods do that its workloads start after time zero.
     pub(crate) later_starts: Vec<Start>,
+    /// The Jobs and CronJobs whose first Job is still in progress when the run ends.
+    pub(crate) unfinished: BTreeSet<FaultTarget>,
     /// The longest timer of the application or a check for each power of two. A program that
     /// counts down to a deadline would otherwise have thousands.
     pub(crate) timers: BTreeMap<u32, Duration>,
@@ -47,6 +49,11 @@ impl Profile {
     pub(crate) fn has_run(&self, group: &FaultTarget) -> bool {
         let mut starts = self.first_starts.iter().chain(&self.later_starts);
         starts.any(|start| start.pod.group == *group)
+    }
+
+    /// Returns whether a group has run, and has finished if it is a Job or a CronJob.
+    pub(crate) fn has_run_fully(&self, group: &FaultTarget) -> bool {
+        self.has_run(group) && !self.unfinished.contains(group)
     }
 
     /// Returns whether the application's pods send each other messages.

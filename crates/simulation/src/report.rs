@@ -92,11 +92,13 @@ impl Summary {
     ///
     /// | name | meaning |
     /// | --- | --- |
-    /// | a workload or a pod, such as `cronjob/report` | It never ran, or the seeds chose the faults and none hit it. |
+    /// | a workload or a pod, such as `cronjob/report` | It never ran, it is a Job or a CronJob that never finished, or the seeds chose the faults and none hit it. |
+    /// | `image/NAME` | No seed has rolled out this new image of an update. |
     /// | `situation/NAME` | This marked situation never occurred. |
     /// | `skipped-runs` | The time budget was used up before the requested number of seeds. |
     ///
-    /// A single seed is not expected to hit every workload, or to reach every situation.
+    /// A single seed is not expected to hit every workload, to roll out a new image, or to reach
+    /// every situation.
     pub fn untested(&self) -> &Untested {
         &self.untested
     }

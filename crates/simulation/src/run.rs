@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, Topology};
 use crate::cron::Calendar;
+use crate::disruption::Disruption;
 use crate::exercise::Exercise;
 use crate::job::CheckJob;
 use crate::plan::{Plan, PlannedFault};
@@ -84,6 +85,8 @@ pub(crate) struct Outcome {
     pub(crate) exercised: BTreeMap<Exercise, u64>,
     /// The groups that a fault has applied to.
     pub(crate) hit: BTreeSet<FaultTarget>,
+    /// The images that the pods of each group have started.
+    pub(crate) images: BTreeMap<FaultTarget, BTreeSet<String>>,
     /// How long after time zero the last Job or closure that faces the faults has ended.
     pub(crate) checks_took: Duration,
     pub(crate) virtual_time: Duration,
@@ -109,6 +112,16 @@ impl Outcome {
                 .take_if(|pod| pod.workload_name().is_none());
         }
         Plan::of_valid(faults)
+    }
+
+    /// Returns whether a workload that an update changes has started the new image.
+    pub(crate) fn has_rolled_out(&self, update: &Disruption) -> bool {
+        let Disruption::Update { to, .. } = update else {
+            return false;
+        };
+        let changed = application::workload::changed(update, &self.topology.workloads);
+        let mut images = changed.iter().filter_map(|group| self.images.get(group));
+        images.any(|images| images.contains(to))
     }
 
     /// Returns when all faults were healed, and whatever they have delayed has arrived.
@@ -551,6 +564,8 @@ impl Run<'_> {
         outcome.timeline.nodes = recording.nodes;
         outcome.timeline.store_scopes = recording.store_scopes;
         outcome.profile = recording.profile;
+        outcome.profile.unfinished = application::unfinished(&self.view());
+        outcome.images = recording.images;
         outcome.exercised = recording.exercised;
         outcome.hit = recording.hit;
         outcome.timeline.exits = recording.exits;

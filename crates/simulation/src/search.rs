@@ -12,6 +12,7 @@ use coracle_why::Untested;
 
 use crate::application::Topology;
 use crate::cron::Calendar;
+use crate::disruption::Disruption;
 use crate::exercise::Exercise;
 use crate::plan::{Plan, PlannedFault};
 use crate::planner::{self, Choices};
@@ -72,6 +73,50 @@ struct Baseline {
 impl Baseline {
     fn is_due_early(&self, cron_job: &FaultTarget) -> bool {
         self.calendar.is_due_early(cron_job, self.window)
+    }
+}
+
+/// What no run has done so far.
+struct Gaps {
+    /// The groups that never ran.
+    idle: BTreeSet<FaultTarget>,
+    /// The same, and the Jobs and CronJobs that never finished.
+    unfinished: BTreeSet<FaultTarget>,
+    /// The groups that no fault hit.
+    spared: BTreeSet<FaultTarget>,
+    /// The updates whose new image never ran.
+    updates: Vec<Disruption>,
+}
+
+impl Gaps {
+    fn after(baselines: &[Baseline], updates: &[Disruption]) -> Self {
+        let mut groups = BTreeSet::new();
+        for baseline in baselines {
+            groups.extend(baseline.topology.groups.iter().cloned());
+        }
+        let mut gaps = Self {
+            idle: groups.clone(),
+            unfinished: groups.clone(),
+            spared: groups,
+            updates: updates.to_vec(),
+        };
+        for baseline in baselines {
+            gaps.add_profile(&baseline.profile);
+        }
+        gaps
+    }
+
+    fn add_profile(&mut self, profile: &Profile) {
+        self.idle.retain(|group| !profile.has_run(group));
+        self.unfinished
+            .retain(|group| !profile.has_run_fully(group));
+    }
+
+    fn add_seed(&mut self, outcome: &Outcome) {
+        self.add_profile(&outcome.profile);
+        self.spared.retain(|group| !outcome.hit.contains(group));
+        self.updates
+            .retain(|update| !outcome.has_rolled_out(update));
     }
 }
 
@@ -218,12 +263,7 @@ impl Search<'_> {
             exercised
                 .extend(Exercise::OF_STORES.map(|exercise| (exercise, Occurrences::default())));
         }
-        let mut spared = BTreeSet::new();
-        for baseline in baselines {
-            spared.extend(baseline.topology.groups.iter().cloned());
-        }
-        let mut idle = spared.clone();
-        idle.retain(|group| !profiles().any(|profile| profile.has_run(group)));
+        let mut gaps = Gaps::after(baselines, &options.updates);
         let mut has_faced_faults = false;
         let found = self.pool.find(&mut tasks, &mut |outcome, progress| {
             if !matches!(outcome.verdict, Verdict::Passed) {
@@ -238,8 +278,7 @@ impl Search<'_> {
                 occurrences.times += times;
                 occurrences.seeds += 1;
             }
-            spared.retain(|group| !outcome.hit.contains(group));
-            idle.retain(|group| !outcome.profile.has_run(group));
+            gaps.add_seed(outcome);
             progress.passed_seeds += 1;
             progress.faults += outcome.timeline.injected_faults();
             has_faced_faults |= self
@@ -262,10 +301,10 @@ impl Search<'_> {
         }
         let summary = Summary {
             progress: self.pool.progress.clone(),
-            untested: self.untested(&idle, &spared, &situations),
+            untested: self.untested(&gaps, &situations),
             situations: situations.0,
             exercised,
-            spared,
+            spared: gaps.spared,
             first_seed: options.first_seed,
             seed: last.seed,
             plan: last.plan,
@@ -308,24 +347,32 @@ impl Search<'_> {
         Err(SimulationError::tests_nothing(reason))
     }
 
-    /// Lists what the seeds have not tested. The groups in `idle` never ran, and no fault hit those
-    /// in `spared`.
-    fn untested(
-        &self,
-        idle: &BTreeSet<FaultTarget>,
-        spared: &BTreeSet<FaultTarget>,
-        situations: &Situations,
-    ) -> Untested {
+    /// Lists what the seeds have not tested.
+    fn untested(&self, gaps: &Gaps, situations: &Situations) -> Untested {
         let options = &self.scenario.options;
         let mut untested = options.untested.clone();
-        for group in idle {
+        for group in &gaps.idle {
             untested.add(group.to_string(), "it never ran");
+        }
+        for group in gaps.unfinished.difference(&gaps.idle) {
+            let reason = if self.scenario.checks_afterwards() {
+                "it never finished; try a longer --duration"
+            } else {
+                "it never finished, because a run ends with its checks if crashes are allowed"
+            };
+            untested.add(group.to_string(), reason);
         }
         if self.is_replay() {
             return untested;
         }
+        for update in &gaps.updates {
+            if let Disruption::Update { to, .. } = update {
+                let reason = "no seed rolled it out; try more seeds, or fewer kinds of faults";
+                untested.add(format!("image/{to}"), reason);
+            }
+        }
         if self.draws_faults() {
-            for group in spared {
+            for group in &gaps.spared {
                 let reason = "no fault hit it; try more seeds, or other faults";
                 untested.add(group.to_string(), reason);
             }

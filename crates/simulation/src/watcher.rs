@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::typed::Pod;
 use coracle_member::member_set::MemberSet;
 use coracle_runtime::activity::{
     Activity, DiskCall, DiskOperation, Message, StoreCall, StoreOutcome, Traced,
@@ -47,6 +48,8 @@ pub(crate) struct Recording {
     pub(crate) exits: ExitCauses,
     /// The groups that a fault has applied to.
     pub(crate) hit: BTreeSet<FaultTarget>,
+    /// The images that the pods of each group have started.
+    pub(crate) images: BTreeMap<FaultTarget, BTreeSet<String>>,
 }
 
 pub(crate) struct Watcher {
@@ -64,6 +67,8 @@ struct State {
     latest: Moment,
     armed: Vec<Armed>,
     roster: Roster,
+    /// The images of each pod's main containers, until it starts.
+    placed_images: BTreeMap<FaultTarget, Vec<String>>,
     /// The Jobs that are checks.
     checks: Vec<FaultTarget>,
     is_past_time_zero: bool,
@@ -234,6 +239,12 @@ impl Watcher {
                 if let Some(placed) = PlacedPod::of(&lineage, &self.functions) {
                     state.roster.add(placed);
                 }
+                if let Some(object) = lineage.first() {
+                    let value = object.value(None);
+                    let containers = Pod(&value).spec().containers();
+                    let images = containers.map(|container| container.image().to_owned());
+                    state.placed_images.insert(pod.clone(), images.collect());
+                }
                 state.recording.nodes.insert(pod.clone(), node.clone());
                 state.keep(moment, Observed::Placed { pod, node });
             }
@@ -385,6 +396,15 @@ impl State {
             Traced::Start => {
                 if self.crashed.remove(pod) {
                     self.count(Exercise::Recovery);
+                }
+                if let Some(images) = self.placed_images.remove(pod)
+                    && let Some(group) = self.group_of(pod).cloned()
+                {
+                    self.recording
+                        .images
+                        .entry(group)
+                        .or_default()
+                        .extend(images);
                 }
                 self.failed_calls.remove(pod);
                 self.add_call(pod, Call::Start);
