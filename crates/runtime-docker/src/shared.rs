@@ -52,6 +52,9 @@ pub(crate) struct Tracked {
     pub(crate) drained: watch::Receiver<bool>,
     /// The sending side of `drained`.
     pub(crate) reading: Arc<watch::Sender<bool>>,
+    /// A pause holds this for writing, and a command for reading until its process exists. The
+    /// Engine refuses commands in a frozen container, and does not order the two itself.
+    pub(crate) freezer: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl Tracked {
@@ -66,6 +69,7 @@ impl Tracked {
             awaited_ports: Vec::new(),
             drained,
             reading: Arc::new(reading),
+            freezer: Arc::default(),
         }
     }
 }

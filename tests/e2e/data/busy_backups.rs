@@ -14,6 +14,7 @@ tests! {
     all_claims_of_a_guest_on_another_member_are_saved_at_one_instant: [WasmTargets, Members(2), Program("tar")],
     a_container_is_saved_at_one_instant_and_goes_on_afterwards: [Docker],
     a_member_thaws_a_container_that_it_has_left_frozen: [Docker],
+    commands_that_start_during_backups_succeed_and_leave_nothing_frozen: [Docker, Kubectl],
     a_scheduled_backup_with_an_unreadable_claim_is_incomplete_and_replaces_no_complete_one: [WasmTargets],
 }
 
@@ -123,6 +124,29 @@ fn cluster_with_container(docker: &Docker) -> Cluster {
 fn a_container_is_saved_at_one_instant_and_goes_on_afterwards() {
     let docker = Docker::new();
     check_backups(&cluster_with_container(&docker), 1);
+}
+
+/// Docker Engine 20.10.24 refuses a command in a frozen container, so the node makes it wait.
+fn commands_that_start_during_backups_succeed_and_leave_nothing_frozen() {
+    let docker = Docker::new();
+    let cluster = named(&[&docker.node, "--docker", docker.socket()]);
+    let container = json!({
+        "image": "coracle.test/busybox:1",
+        "command": ["sh", "-c", "echo counting; sleep 3600"],
+    });
+    start_tally(&cluster, &docker.node, container, &["local"]);
+
+    std::thread::scope(|scope| {
+        let backups = scope.spawn(|| {
+            for number in 0..10 {
+                let file = format!("{number}.backup");
+                cluster.coracle(&["snapshot", "save", &file]).ok();
+            }
+        });
+        while !backups.is_finished() {
+            assert_eq!(cluster.kubectl("exec tally -- echo running"), "running\n");
+        }
+    });
 }
 
 fn a_member_thaws_a_container_that_it_has_left_frozen() {

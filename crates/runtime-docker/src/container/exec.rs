@@ -1,6 +1,6 @@
 //! Probes and hooks that run a command in a container.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bollard::Docker;
@@ -10,7 +10,7 @@ use coracle_runtime::{ContainerId, ProbeResult};
 use futures_util::StreamExt as _;
 
 use crate::error::DockerError;
-use crate::shared::Shared;
+use crate::shared::{Shared, Tracked};
 
 /// The maximum amount of a probe's output that is kept, as in the kubelet.
 const OUTPUT_MAX: usize = 10 << 10;
@@ -21,6 +21,40 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of timed-out probe commands that may still run in a container. Docker cannot
 /// kill a command, so a hanging one would pile up with every probe.
 const LINGERING_MAX: usize = 4;
+
+/// The longest time for which a command that is starting holds up a pause.
+const START_WAIT: Duration = Duration::from_secs(30);
+
+/// Creates a command once its container is not paused, and returns its ID. The caller must start it
+/// at once, because the container cannot be paused until then.
+pub(crate) async fn create(
+    docker: &Docker,
+    tracked: &Tracked,
+    config: ExecConfig,
+) -> Result<String, bollard::errors::Error> {
+    let unfrozen = Arc::clone(&tracked.freezer).read_owned().await;
+    let id = docker.create_exec(&tracked.docker, config).await?.id;
+    // The Engine goes on starting the command if the caller gives up, so a task holds the lock.
+    let started = until_started(docker.clone(), id.clone());
+    coracle_os::task::spawn(async move {
+        let _ = tokio::time::timeout(START_WAIT, started).await;
+        drop(unfrozen);
+    });
+    Ok(id)
+}
+
+/// Waits until a command has a process, or has ended.
+async fn until_started(docker: Docker, id: String) {
+    loop {
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+        let Ok(found) = docker.inspect_exec(&id).await else {
+            return;
+        };
+        if found.pid.is_some_and(|pid| pid > 0) || found.exit_code.is_some() {
+            return;
+        }
+    }
+}
 
 /// Runs a command in a container. Exit code 0 means success, and otherwise the output explains the
 /// failure.
@@ -41,7 +75,7 @@ pub(crate) async fn probe(
         ));
     }
     let exec_id = OnceLock::new();
-    match tokio::time::timeout(timeout, run(docker, &tracked.docker, command, &exec_id)).await {
+    match tokio::time::timeout(timeout, run(docker, &tracked, command, &exec_id)).await {
         Err(_) => {
             shared
                 .lingering
@@ -86,7 +120,7 @@ async fn still_running(shared: &Shared, docker: &Docker, id: &ContainerId) -> us
 /// the command may be running.
 async fn run(
     docker: &Docker,
-    container: &str,
+    tracked: &Tracked,
     command: &[String],
     exec_id: &OnceLock<String>,
 ) -> Result<(i64, String), DockerError> {
@@ -97,15 +131,12 @@ async fn run(
         cmd: Some(command.to_vec()),
         ..ExecConfig::default()
     };
-    let exec = docker
-        .create_exec(container, config)
-        .await
-        .map_err(failed)?;
-    let _ = exec_id.set(exec.id.clone());
+    let id = create(docker, tracked, config).await.map_err(failed)?;
+    let _ = exec_id.set(id.clone());
     let mut output = Vec::new();
     if let StartExecResults::Attached {
         output: mut stream, ..
-    } = docker.start_exec(&exec.id, None).await.map_err(failed)?
+    } = docker.start_exec(&id, None).await.map_err(failed)?
     {
         // Keep reading past the limit, so that the command never blocks on its output.
         while let Some(chunk) = stream.next().await {
@@ -116,7 +147,7 @@ async fn run(
     }
     // The command may close its output before it exits, so poll for the exit.
     loop {
-        let found = docker.inspect_exec(&exec.id).await.map_err(failed)?;
+        let found = docker.inspect_exec(&id).await.map_err(failed)?;
         if found.running != Some(true) {
             let code = found.exit_code.ok_or(DockerError::ExecNotStarted)?;
             return Ok((code, String::from_utf8_lossy(&output).into_owned()));

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::engine::describe;
 use crate::error::DockerError;
-use crate::shared::{Shared, State};
+use crate::shared::{Shared, State, Tracked};
 
 /// How often a pause looks whether the containers that it waits for have started.
 const START_POLL: Duration = Duration::from_millis(50);
@@ -73,10 +73,18 @@ async fn hold(
         }
         tokio::time::sleep(START_POLL).await;
     }
-    let containers = alive(shared, pod);
-    if containers.is_empty() {
+    let tracked = alive(shared, pod);
+    if tracked.is_empty() {
         return Ok(());
     }
+    let mut without_commands = Vec::new();
+    for container in &tracked {
+        without_commands.push(container.freezer.write().await);
+    }
+    if report_frozen.is_closed() {
+        return Ok(());
+    }
+    let containers: Vec<&String> = tracked.iter().map(|it| &it.docker).collect();
     let docker = shared.engine.client()?;
     // A shutdown waits for this permit, so it finds no frozen container.
     let permit = shared.changes.acquire().await;
@@ -89,7 +97,9 @@ async fn hold(
     if frozen.is_ok() && report_frozen.send(()).is_ok() {
         let _ = released.await;
     }
-    let has_newcomer = alive(shared, pod).iter().any(|id| !containers.contains(id));
+    let has_newcomer = alive(shared, pod)
+        .iter()
+        .any(|it| !containers.contains(&&it.docker));
 
     let thaws = containers.iter().zip(watchdogs);
     let thaws = join_all(thaws.map(|(id, watchdog)| thaw(&docker, id, watchdog))).await;
@@ -108,12 +118,12 @@ fn is_starting(shared: &Shared, pod: &Uid) -> bool {
         || containers.iter().any(|(_, it)| it.state == State::Starting)
 }
 
-/// Returns the Docker IDs of the pod's containers that may have processes.
-fn alive(shared: &Shared, pod: &Uid) -> Vec<String> {
+/// Returns the pod's containers that may have processes.
+fn alive(shared: &Shared, pod: &Uid) -> Vec<Tracked> {
     let containers = shared.of_pod(pod).into_iter();
     containers
         .filter(|(_, tracked)| matches!(tracked.state, State::Starting | State::Running))
-        .map(|(_, tracked)| tracked.docker)
+        .map(|(_, tracked)| tracked)
         .collect()
 }
 

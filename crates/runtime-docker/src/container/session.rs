@@ -80,31 +80,29 @@ async fn exec(
         cmd: Some(command.to_vec()),
         ..ExecConfig::default()
     };
-    let created = docker
-        .create_exec(&tracked.docker, config)
-        .await
-        .map_err(failed)?;
+    let created = super::exec::create(docker, tracked, config).await;
+    let created = created.map_err(failed)?;
     let options = StartExecOptions {
         detach: false,
         tty: spec.tty,
         output_capacity: None,
     };
     let StartExecResults::Attached { output, input } = docker
-        .start_exec(&created.id, Some(options))
+        .start_exec(&created, Some(options))
         .await
         .map_err(failed)?
     else {
         return Err(OpenError::other("Docker did not attach to the command"));
     };
     let client = docker.clone();
-    let id = created.id.clone();
+    let id = created.clone();
     let mut closed_signal = None;
     let mut session = join(
         docker,
         spec,
         output,
         input,
-        Terminal::Exec(created.id),
+        Terminal::Exec(created),
         &mut closed_signal,
     );
     let over = closed_signal.ok_or_else(|| OpenError::other("the session has no end"))?;
