@@ -571,3 +571,59 @@ async fn an_http_client_restores_a_namespace_if_it_is_an_administrator_with_the_
     assert_eq!(report["newerFiles"][0]["claim"], "notes", "{report}");
     cluster.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn the_release_that_a_restore_replaces_never_runs_on_the_restored_files() {
+    let damages = async |context: Context| {
+        context.write("/data/born", "damaged").await?;
+        serve_notes(context).await
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let machine = machine("n").function("damages", damages);
+    let cluster = machine.data_dir(directory.path().join("data"));
+    let cluster = cluster.start().await.unwrap();
+    // The claims are filled one after the other, which gives the first one's pod time to return.
+    let names = ["a", "b", "c"];
+    let release = async |image: &str| {
+        let notes = NOTES
+            .replace("NODE", "n")
+            .replace("StatefulSet", "Deployment");
+        let notes = notes.replace("image: notes", "image: IMAGE");
+        let all = names.map(|name| notes.replace("notes", name).replace("IMAGE", image));
+        cluster.apply(&all.join("---")).await.unwrap();
+    };
+    let until_all_serve = async |expected: &str| {
+        for name in names {
+            let deployment = format!("deployment/{name}");
+            cluster
+                .wait_for(&deployment, "RolledOut", TIMEOUT)
+                .await
+                .unwrap();
+            let served = eventually("the file is served", TIMEOUT, async || {
+                let selector = format!("app={name}");
+                let api = cluster.api();
+                let pods: Vec<serde_json::Value> =
+                    api.list_matching("pods", &selector).await.ok()?;
+                let [pod] = &pods[..] else { return None };
+                let host = format!("{}.default.pod", pod["metadata"]["name"].as_str()?);
+                let mut text = String::new();
+                let mut connection = cluster.connect(&host, 8080).await.ok()?;
+                connection.read_to_string(&mut text).await.ok()?;
+                Some(text)
+            });
+            assert_eq!(served.await, expected, "{name}");
+        }
+    };
+    release("notes").await;
+    until_all_serve("n").await;
+    let file = directory.path().join("a.backup");
+    cluster.save_backup(&file, None).await.unwrap();
+    release("damages").await;
+    until_all_serve("damaged").await;
+
+    let key = BackupKey::Found;
+    let restore = cluster.restore_namespace(&file, &key, "default", Existing::Replace);
+    restore.await.unwrap();
+    until_all_serve("n").await;
+    cluster.shutdown().await.unwrap();
+}

@@ -214,7 +214,7 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
     }
     print_line("Objects:");
     for (resource, count) in &summary.objects {
-        print_line(&format!("  {resource:<52}{count}"));
+        print_line(&format!("  {resource:<51} {count}"));
     }
     print_files(&summary, print_line);
     for missing in &summary.missing {

@@ -134,6 +134,27 @@ impl Plan {
         steps
     }
 
+    /// Returns the writes that keep the present version of the workloads away from the restored files,
+    /// because that version is often what has damaged them. They come before any files are replaced.
+    pub fn holds(&self) -> Vec<ObjectStep> {
+        if self.claims.is_empty() {
+            return Vec::new();
+        }
+        let replaced = self
+            .objects
+            .iter()
+            .filter(|it| it.action == Action::Replace);
+        let hold = |step: &ObjectStep| {
+            let desired = objects::held(&step.saved.resource.group_resource, &step.desired)?;
+            Some(ObjectStep {
+                saved: step.saved.clone(),
+                desired,
+                ..*step
+            })
+        };
+        replaced.filter_map(hold).collect()
+    }
+
     /// Records a conflict, and returns whether the backup wins it.
     fn overwrites(&mut self, conflict: String) -> bool {
         self.conflicts.insert(conflict);

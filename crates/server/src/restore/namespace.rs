@@ -140,6 +140,9 @@ impl<'a> NamespaceRestore<'a> {
                 for step in early {
                     target.write(step).await?;
                 }
+                for step in plan.holds() {
+                    target.write(&step).await?;
+                }
                 for index in &values {
                     target.set_value(&saved.values[*index]).await?;
                 }

@@ -154,6 +154,20 @@ pub fn desired(kind: &Resource, stored: &Value) -> Value {
     object
 }
 
+/// Returns a form of a workload that creates no more pods of the version that it replaces, or `None`
+/// if its kind needs none.
+pub fn held(resource: &GroupResource, desired: &Value) -> Option<Value> {
+    let mut held = desired.clone();
+    if [DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS].contains(resource) {
+        // A rollout would keep the old pods until the new ones are ready.
+        held["spec"]["replicas"] = 0.into();
+    } else if ![CRON_JOBS, DAEMON_SETS, STATEFUL_SETS].contains(resource) {
+        return None;
+    }
+    // The others only get their template, because scaling a StatefulSet down may delete its claims.
+    Some(held)
+}
+
 /// Returns a claim that gets a new volume. If it had files, no pod can use it until they are back.
 pub fn desired_claim(saved: &SavedClaim) -> Value {
     let mut claim = desired(&saved.object.resource, &saved.object.value);
