@@ -114,41 +114,54 @@ END
 # block LANGUAGE: the library guide's first block of code in that language.
 block() { awk -v fence='```' -v language="$1" 'on && $0 == fence { exit } on; $0 == fence language { on = 1 }' ../coracle/docs/guides/library.md; }
 
-# build_and_edit NAME: builds the crate from nothing, and then after each of three edits.
-# Writes the kB on disk, the bytes of the binary and the median seconds of an edit to the file NAME.
-build_and_edit() {
-  local row=$1 TIMEFORMAT=%R minutes disk
-  rm -rf target edits
-  block rust >src/main.rs
-  measure cargo build
-  [ -x target/debug/mine ] || exit 1
-  disk=$(du -sk target | cut -f1)
-  for minutes in 3 4 5; do
-    sed -i "s/from_mins([0-9])/from_mins($minutes)/" src/main.rs
-    grep -q "from_mins($minutes)" src/main.rs
-    { time logged cargo build; } 2>>edits
-  done
-  echo "$disk $(wc -c <target/debug/mine) $(sort -g edits | sed -n 2p)" >"$row"
-  awk -v row="$row" '{ printf "%-10s  disk %.2f GB  binary %.0f MB  edit %.1f s\n", row, $1 * 1024 / 1e9, $2 / 1e6, $3 }' "$row"
+# build_with PROFILE: builds with the manifest PROFILE.toml, in the directory PROFILE.
+build_with() {
+  local row=$1
+  cp "$row.toml" Cargo.toml
+  CARGO_BUILD_TARGET_DIR=$PWD/$row measure cargo build
+  [ -x "$row/debug/mine" ] || exit 1
+  du -sk "$row" | cut -f1 >"$row.disk"
 }
 
-# The two builds can share nothing, because the profile changes every dependency. The second needs 15 GB.
+# edit_with PROFILE: builds the edited program, and notes the time.
+edit_with() {
+  local row=$1 TIMEFORMAT=%R
+  cp "$row.toml" Cargo.toml
+  { time CARGO_BUILD_TARGET_DIR=$PWD/$row logged cargo build; } 2>>"$row.edits"
+}
+
+# figures PROFILE: prints the size of the first build and of the binary, and the median time of an edit.
+figures() {
+  local row=$1
+  echo "$(cat "$row.disk") $(wc -c <"$row/debug/mine") $(sort -g "$row.edits" | sed -n 3p)" >"$row.figures"
+  awk -v row="$row" '{ printf "%-10s  disk %.2f GB  binary %.0f MB  edit %.1f s\n", row, $1 * 1024 / 1e9, $2 / 1e6, $3 }' "$row.figures"
+}
+
 profile() {
   local -x LC_ALL=C
   new_crate
   unset CARGO_INCREMENTAL "${!CARGO_PROFILE_@}"
-  export CARGO_BUILD_TARGET_DIR=$PWD/target
   cp ../coracle/Cargo.lock .
   # The program needs only the default features. The rest of the manifest is for the guide's test.
   block toml | sed '/^kube /d; /^k8s-openapi /d; s/, features = \["testing"\]//' >Cargo.toml
   block rust >src/main.rs
   prepare cargo fetch
-  build_and_edit guide
-  readelf --debug-dump=info --dwarf-depth=1 target/debug/mine >units
+  cp Cargo.toml guide.toml
+  sed '/^\[profile/,$d' Cargo.toml >default.toml
+  build_with guide
+  build_with default
+  readelf --debug-dump=info --dwarf-depth=1 guide/debug/mine >units
   grep -q 'src/main\.rs' units || { echo "$row: FAILED: the program has no debug information" && failed=1; }
-  sed -i '/^\[profile/,$d' Cargo.toml
-  build_and_edit default
-  paste default guide | awk -v row="$row" '{
+  # The profiles take turns, so that other work on the machine slows both alike.
+  for minutes in 3 4 5 6 7; do
+    sed -i "s/from_mins([0-9])/from_mins($minutes)/" src/main.rs
+    grep -q "from_mins($minutes)" src/main.rs
+    edit_with guide
+    edit_with default
+  done
+  figures guide
+  figures default
+  paste default.figures guide.figures | awk -v row="$row" '{
     printf "%-10s  %.1f times less disk (needs 4), %.1f times less time for an edit (needs 3)\n", row, $1 / $4, $3 / $6
     exit ($1 < 4 * $4 || $3 < 3 * $6) }' || failed=1
 }
