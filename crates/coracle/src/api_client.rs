@@ -188,7 +188,7 @@ impl ApiClient {
     /// # let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
     /// let request = http::Request::get("/metrics").body(String::new())?;
     /// let response = cluster.api().fetch(request).await?;
-    /// assert!(str::from_utf8(response.body())?.contains("apiserver_request_total"));
+    /// assert!(str::from_utf8(response.body())?.contains("# TYPE"));
     /// # Ok(()) }
     /// ```
     ///

@@ -329,6 +329,10 @@ impl Target<'_> {
     }
 
     async fn compare_images(self, saved: &SavedNamespace, plan: &mut Plan) -> ClusterResult<()> {
+        // A member without a node cannot list images.
+        if saved.images.is_empty() {
+            return Ok(());
+        }
         let listed = self.client.call(ListImages, &(), &()).await?.images;
         for image in &saved.images {
             let present = listed.iter().find(|record| image.has_name(&record.name));
