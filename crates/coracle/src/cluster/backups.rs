@@ -106,7 +106,8 @@ impl Cluster {
     /// - If something cannot be restored, such as a claim whose files the backup lacks, it restores
     ///   the rest and fails with [`ErrorKind::Failed`].
     ///
-    /// After an error, or if the future is dropped, call it again with [`Existing::Keep`].
+    /// After an error, or if the future is dropped, call it again with [`Existing::Keep`]. If you
+    /// passed [`Existing::Replace`], pass that again, because Deployments may be scaled to zero.
     pub async fn restore_namespace(
         &self,
         file: &Path,

@@ -23,7 +23,7 @@ pub enum Existing {
     #[default]
     Refuse,
     /// It stays as it is, and only what is missing is restored. This also continues a restore that
-    /// was interrupted.
+    /// was interrupted, unless that one was replacing things.
     Keep,
     /// The backup's version replaces it. That includes the files of claims.
     Replace,
