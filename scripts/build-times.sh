@@ -34,7 +34,7 @@ WORK=$LOGS/work
 trap 'rm -rf "$WORK"' EXIT
 unset CARGO_TARGET_DIR CORACLE_CI_TARGET RUSTC_WRAPPER
 export CORACLE_CI_CACHE=$WORK/cache
-CHANGED=crates/apiserver/src/verb/create.rs
+CHANGED=crates/core/apiserver/src/verb/create.rs
 failed=0
 
 logged() { "$@" >>"$LOGS/$row.log" 2>&1; }

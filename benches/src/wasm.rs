@@ -164,7 +164,7 @@ fn build_hostile(target: &Path) -> anyhow::Result<[(&'static str, PathBuf); 2]> 
     let files = built(target, "tests/guests", "--bins")?;
     let tasks = built(
         target,
-        "crates/runtime-wasm/tests/programs/wasi3",
+        "crates/runtimes/runtime-wasm/tests/programs/wasi3",
         "--examples",
     )?
     .join("examples");

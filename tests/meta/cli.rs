@@ -231,7 +231,7 @@ fn the_checks_of_the_cli_tell_reads_from_writes_and_messages_from_names() {
 fn one_function_says_what_a_majority_is() {
     let mut found = Vec::new();
     for (path, code) in production_code() {
-        if path.starts_with("crates/swarm/") || path == "crates/base/src/quorum.rs" {
+        if path.starts_with("crates/testing/swarm/") || path == "crates/core/base/src/quorum.rs" {
             continue;
         }
         let lines = code.lines().map(str::trim);

@@ -24,9 +24,9 @@ fn the_openapi_document_is_up_to_date() {
 #[test]
 fn only_the_route_table_spells_out_paths() {
     let exceptions = [
-        "crates/routes/src/route.rs",
+        "crates/core/routes/src/route.rs",
         // A controller's request inside the process. No HTTP route has this path.
-        "crates/api/src/annotations/scale_to_zero.rs",
+        "crates/core/api/src/annotations/scale_to_zero.rs",
     ];
     for path in files("rs") {
         if !path.starts_with("crates/") || is_test(&path) || exceptions.contains(&path.as_str()) {

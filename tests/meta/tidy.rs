@@ -154,7 +154,7 @@ pub(crate) fn production_code() -> impl Iterator<Item = (String, String)> {
 #[test]
 fn errors_are_types_instead_of_strings() {
     // This module is test support, and its errors are the messages of failed tests.
-    let is_exempt = |path: &str| path.starts_with("crates/disk/src/faults/");
+    let is_exempt = |path: &str| path.starts_with("crates/io/disk/src/faults/");
     for (path, code) in production_code().filter(|(path, _)| !is_exempt(path)) {
         for line in code.lines() {
             let returns_string = line.contains("-> Result<")
@@ -169,15 +169,15 @@ fn errors_are_types_instead_of_strings() {
 /// The code that never runs under virtual time, because it needs a socket, Docker or a terminal.
 const ONLY_IN_REAL_TIME: &[&str] = &[
     "crates/cli/",
-    "crates/network/src/dialer/datagrams.rs",
-    "crates/network/src/dns/server.rs",
-    "crates/network/src/host_network",
-    "crates/network/src/ingress",
-    "crates/network/src/services",
-    "crates/outbound/",
-    "crates/peers/",
-    "crates/runtime-docker/",
-    "crates/server/src/http/listen.rs",
+    "crates/io/network/src/dialer/datagrams.rs",
+    "crates/io/network/src/dns/server.rs",
+    "crates/io/network/src/host_network",
+    "crates/io/network/src/ingress",
+    "crates/io/network/src/services",
+    "crates/io/outbound/",
+    "crates/driver/peers/",
+    "crates/runtimes/runtime-docker/",
+    "crates/driver/server/src/http/listen.rs",
 ];
 
 /// tokio's generator cannot be seeded. It orders the branches of `select!` and the receivers of a
@@ -258,35 +258,35 @@ fn no_test_sleeps_in_real_time() {
 
 /// The files outside the `disk` crate that sync or rename files themselves, each with its reason.
 const OWN_WRITES: &[(&str, &str)] = &[
-    ("crates/server/src/audit.rs", "rotates a log"),
-    ("crates/node-driver/src/volumes.rs", "syncs new directories"),
+    ("crates/driver/server/src/audit.rs", "rotates a log"),
+    ("crates/driver/node-driver/src/volumes.rs", "syncs new directories"),
     (
-        "crates/node-driver/src/volumes/archive/snapshot.rs",
+        "crates/driver/node-driver/src/volumes/archive/snapshot.rs",
         "writes back a pod's mapped pages, so that its next write sets the file's times",
     ),
     (
-        "crates/images/src/registry/layer.rs",
+        "crates/io/images/src/registry/layer.rs",
         "learns of a full disk before it reads a download",
     ),
     (
-        "crates/fuse/src/mount_point.rs",
+        "crates/io/fuse/src/mount_point.rs",
         "names a lock file that need not outlast a boot",
     ),
-    ("crates/images/src/store/index.rs", "appends to a journal"),
+    ("crates/io/images/src/store/index.rs", "appends to a journal"),
     (
-        "crates/os/src/disk.rs",
+        "crates/io/os/src/disk.rs",
         "has the system calls of the crate `disk`",
     ),
     (
-        "crates/runtime-docker/src/volume.rs",
+        "crates/runtimes/runtime-docker/src/volume.rs",
         "switches projected files that the node writes again at its start",
     ),
     (
-        "crates/runtime-wasm/src/compiler/cache.rs",
+        "crates/runtimes/runtime-wasm/src/compiler/cache.rs",
         "writes through a checked handle, beside other processes",
     ),
     (
-        "crates/sandbox/src/usage/sync.rs",
+        "crates/io/sandbox/src/usage/sync.rs",
         "makes a guest's own calls",
     ),
 ];
@@ -294,7 +294,7 @@ const OWN_WRITES: &[(&str, &str)] = &[
 #[test]
 fn durable_files_are_replaced_through_the_disk_crate() {
     let is_checked = |path: &String| {
-        path.starts_with("crates/") && !path.starts_with("crates/disk/") && !is_test(path)
+        path.starts_with("crates/") && !path.starts_with("crates/io/disk/") && !is_test(path)
     };
     for path in sources().into_iter().filter(is_checked) {
         let text = read(&path);
@@ -337,9 +337,9 @@ fn no_file_contains_a_machine_specific_path() {
 #[test]
 fn every_crate_takes_the_lints_of_the_workspace() {
     let own = [
-        "crates/os/Cargo.toml",
-        "crates/runtime-wasm/Cargo.toml",
-        "crates/sqlite/Cargo.toml",
+        "crates/io/os/Cargo.toml",
+        "crates/runtimes/runtime-wasm/Cargo.toml",
+        "crates/io/sqlite/Cargo.toml",
     ];
     let is_member = |path: &String| {
         ![
@@ -383,32 +383,32 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
         "clippy.toml",
         "crates/cli/clippy.toml",
         "crates/coracle/clippy.toml",
-        "crates/credentials/clippy.toml",
-        "crates/disk/clippy.toml",
-        "crates/fuse/clippy.toml",
-        "crates/http/clippy.toml",
-        "crates/images/clippy.toml",
-        "crates/manifest/clippy.toml",
-        "crates/member-handle/clippy.toml",
-        "crates/member/clippy.toml",
-        "crates/network/clippy.toml",
-        "crates/node-driver/clippy.toml",
-        "crates/os/clippy.toml",
-        "crates/outbound/clippy.toml",
-        "crates/peers/clippy.toml",
-        "crates/probe/clippy.toml",
+        "crates/driver/credentials/clippy.toml",
+        "crates/io/disk/clippy.toml",
+        "crates/io/fuse/clippy.toml",
+        "crates/io/http/clippy.toml",
+        "crates/io/images/clippy.toml",
+        "crates/driver/manifest/clippy.toml",
+        "crates/driver/member-handle/clippy.toml",
+        "crates/driver/member/clippy.toml",
+        "crates/io/network/clippy.toml",
+        "crates/driver/node-driver/clippy.toml",
+        "crates/io/os/clippy.toml",
+        "crates/io/outbound/clippy.toml",
+        "crates/driver/peers/clippy.toml",
+        "crates/io/probe/clippy.toml",
         "crates/protobuf-build/clippy.toml",
-        "crates/runtime-docker/clippy.toml",
-        "crates/runtime-function/clippy.toml",
-        "crates/runtime-wasm/clippy.toml",
-        "crates/sandbox/clippy.toml",
-        "crates/search/clippy.toml",
-        "crates/server/clippy.toml",
-        "crates/simulation/clippy.toml",
-        "crates/spin/clippy.toml",
-        "crates/sqlite/clippy.toml",
-        "crates/telemetry/clippy.toml",
-        "crates/volume-driver/clippy.toml",
+        "crates/runtimes/runtime-docker/clippy.toml",
+        "crates/runtimes/runtime-function/clippy.toml",
+        "crates/runtimes/runtime-wasm/clippy.toml",
+        "crates/io/sandbox/clippy.toml",
+        "crates/testing/search/clippy.toml",
+        "crates/driver/server/clippy.toml",
+        "crates/testing/simulation/clippy.toml",
+        "crates/runtimes/spin/clippy.toml",
+        "crates/io/sqlite/clippy.toml",
+        "crates/io/telemetry/clippy.toml",
+        "crates/driver/volume-driver/clippy.toml",
         "examples/clippy.toml",
         "tests/clippy.toml",
     ];
@@ -422,7 +422,7 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
 /// In a sorted table, a new row has only one possible place, and duplicates are easy to see.
 #[test]
 fn the_table_of_types_is_in_order() {
-    let text = read("crates/api/src/schema/builtin.tsv");
+    let text = read("crates/core/api/src/schema/builtin.tsv");
     let types: Vec<&str> = text
         .lines()
         .filter(|line| !line.starts_with(['#', '\t']) && !line.is_empty())
@@ -435,7 +435,7 @@ fn the_table_of_types_is_in_order() {
 
 #[test]
 fn the_table_of_kinds_names_each_kind_once() {
-    let text = read("crates/api/src/registry/builtin.tsv");
+    let text = read("crates/core/api/src/registry/builtin.tsv");
     let mut kinds: Vec<Vec<&str>> = text
         .lines()
         .filter(|line| !line.starts_with('#') && !line.is_empty())

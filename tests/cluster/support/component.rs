@@ -31,7 +31,7 @@ pub(crate) fn built_project(path: &str, targets: &[&str]) -> PathBuf {
 /// Builds one of the programs that the runtime's own tests run.
 pub(crate) fn program(name: &str, target: &str) -> Vec<u8> {
     let source = format!(
-        "{}/../crates/runtime-wasm/tests/programs/{name}.rs",
+        "{}/../crates/runtimes/runtime-wasm/tests/programs/{name}.rs",
         env!("CARGO_MANIFEST_DIR")
     );
     let directory = tempfile::tempdir().unwrap();

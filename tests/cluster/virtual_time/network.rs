@@ -126,7 +126,7 @@ async fn a_policy_refuses_a_guests_connection() {
 pub(super) fn wasi3(name: &str) -> Vec<u8> {
     let manifest = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml"
+        "/../crates/runtimes/runtime-wasm/tests/programs/wasi3/Cargo.toml"
     );
     let target = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("test-guests");
     let arguments = [

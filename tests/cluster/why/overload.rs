@@ -13,7 +13,7 @@ use crate::support::component::{built_project, component};
 
 /// A service for each version of WASI, with the same paths.
 fn programs() -> [Vec<u8>; 2] {
-    let project = "../crates/runtime-wasm/tests/programs/wasi3";
+    let project = "../crates/runtimes/runtime-wasm/tests/programs/wasi3";
     let wasi3 = built_project(project, &["--examples"]).join("examples/service.wasm");
     [component("visited"), std::fs::read(wasi3).unwrap()]
 }

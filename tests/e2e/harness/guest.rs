@@ -8,10 +8,10 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 /// Returns a program that uses sockets as its arguments specify
-/// (`crates/runtime-wasm/tests/programs/sockets.rs`). It is built once per test process.
+/// (`crates/runtimes/runtime-wasm/tests/programs/sockets.rs`). It is built once per test process.
 pub(crate) fn sockets_program() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
-    PROGRAM.get_or_init(|| compile("../crates/runtime-wasm/tests/programs/sockets.rs"))
+    PROGRAM.get_or_init(|| compile("../crates/runtimes/runtime-wasm/tests/programs/sockets.rs"))
 }
 
 /// Returns the server for [`super::Notes`]. It is built once per test process.
@@ -84,12 +84,12 @@ pub(crate) fn test_guest(name: &str) -> Vec<u8> {
     std::fs::read(format!("{target}/wasm32-wasip2/release/{name}.wasm")).expect("it is built")
 }
 
-/// Returns the service in `crates/runtime-wasm/tests/programs/wasi3`, built in the directory where
+/// Returns the service in `crates/runtimes/runtime-wasm/tests/programs/wasi3`, built in the directory where
 /// that crate's tests build it.
 pub(crate) fn wasi3_service() -> Vec<u8> {
     let manifest = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml"
+        "/../crates/runtimes/runtime-wasm/tests/programs/wasi3/Cargo.toml"
     );
     let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
     let mut cargo = Command::new(env!("CARGO"));

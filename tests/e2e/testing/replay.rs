@@ -97,7 +97,7 @@ fn rust(directory: &Path) -> Vec<u8> {
     rustc
         .args(["--edition", "2024", "--target", "wasm32-wasip2", "-O"])
         .arg(format!(
-            "{TOP}/crates/runtime-wasm/tests/programs/gossip.rs"
+            "{TOP}/crates/runtimes/runtime-wasm/tests/programs/gossip.rs"
         ))
         .arg("-o")
         .arg(directory.join("rust.wasm"));

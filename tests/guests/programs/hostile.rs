@@ -4,7 +4,7 @@
 use std::ffi::{CString, c_char, c_int};
 use std::fs;
 
-#[path = "../../../crates/runtime-wasm/tests/programs/steps.rs"]
+#[path = "../../../crates/runtimes/runtime-wasm/tests/programs/steps.rs"]
 mod steps;
 
 unsafe extern "C" {
