@@ -24,7 +24,7 @@ def document():
     target = Path(os.environ.get("CARGO_TARGET_DIR", TOP / "target")).resolve() / "documentation"
     command = ["cargo", "rustdoc", "--locked", "--package=coracle", "--all-features", f"--target-dir={target}"]
     command += ["--", "-Zunstable-options"]
-    for manifest in sorted(TOP.glob("crates/*/Cargo.toml")):
+    for manifest in sorted([*TOP.glob("crates/*/Cargo.toml"), *TOP.glob("crates/*/*/Cargo.toml")]):
         command.append(f"--extern-html-root-url=coracle_{manifest.parent.name.replace('-', '_')}=internal")
     subprocess.run(command, cwd=TOP, env={**os.environ, "RUSTC_BOOTSTRAP": "coracle"}, check=True)
     return target / "doc/coracle"

@@ -65,7 +65,7 @@ impl Site {
     fn row(&self) -> String {
         format!(
             "{}: {}",
-            self.file.trim_start_matches("crates/"),
+            crate::layout::short_path(&self.file).expect("the file is in a crate"),
             self.name()
         )
     }

@@ -171,6 +171,7 @@ fn no_crate_has_a_large_import_cycle() {
             .or_default()
             .push_str(&read(path));
     }
+    assert_eq!(crates.len(), crate::layout::crates().len());
     let cycles = crates
         .iter()
         .map(|(name, sources)| (name, largest_cycle(sources)));

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::layout::full_path;
 use crate::tidy::{files, production_code, read, root};
 
 /// The factor from a unit to bytes or milliseconds. Any other word counts single items.
@@ -80,7 +81,7 @@ fn the_documented_limits_equal_their_constants() {
         };
         let mut names = place.split('`').skip(1).step_by(2);
         let Some(file) = names.next() else { continue };
-        let source = read(&format!("crates/{file}"));
+        let source = read(&full_path(file));
         let actual: Vec<Option<u64>> = names.map(|name| value(&source, name)).collect();
         compared += actual.len();
         if !actual.is_empty()

@@ -1,29 +1,15 @@
 //! The allowed dependencies between crates. Adding one that is not listed here is a design
 //! decision, not just an import.
 
+use crate::layout::{Crate, GROUPS, crates_in};
 use crate::metadata::{Metadata, library_built_from};
 
-/// The crates that are pure: the same inputs give the same outputs, on every member and in every
+/// The packages that are pure: the same inputs give the same outputs, on every member and in every
 /// replay.
-const PURE: &[&str] = &[
-    "coracle-api",
-    "coracle-apiserver",
-    "coracle-base",
-    "coracle-cel",
-    "coracle-controllers",
-    "coracle-engine",
-    "coracle-key-value",
-    "coracle-kind-rules",
-    "coracle-node",
-    "coracle-raft",
-    "coracle-routes",
-    "coracle-runtime",
-    "coracle-scheduler",
-    "coracle-swarm",
-    "coracle-store",
-    "coracle-volume",
-    "coracle-why",
-];
+fn pure_packages() -> Vec<String> {
+    let pure = crates_in("core").into_iter().chain([Crate::named("swarm")]);
+    pure.map(|one| format!("coracle-{}", one.name)).collect()
+}
 
 /// The workspace crates that each crate may use outside its tests.
 const ALLOWED: &[(&str, &[&str])] = &[
@@ -474,24 +460,14 @@ const IO: &[&str] = &[
     "wasmtime-wasi",
 ];
 
-/// The crates of the production driver, by their directories.
-const PRODUCTION_DRIVER: &[&str] = &[
-    "coracle",
-    "credentials",
-    "manifest",
-    "member",
-    "node-driver",
-    "peers",
-    "member-handle",
-    "server",
-    "simulation",
-    "search",
-    "volume-driver",
-];
+/// The production driver, with the crates that run it for a host or for a test.
+fn production_driver() -> Vec<&'static str> {
+    let group = crates_in("driver").into_iter().map(|one| one.name.as_str());
+    group.chain(["coracle", "search", "simulation"]).collect()
+}
 
-/// The two drivers, and the state machines that each must step, so that the simulator tests the
-/// same decisions that ship.
-const DRIVERS: [&[&str]; 2] = [PRODUCTION_DRIVER, &["swarm"]];
+/// The state machines that both drivers must step, so that the simulator tests the same decisions
+/// that ship.
 const SHARED_MACHINES: &[&str] = &[
     "ControlPlane",
     "InboxOrder",
@@ -584,11 +560,11 @@ const PROPOSERS: &[(&str, &str)] = &[
 
 /// The lines of some crates without their comments and tests, each with its position.
 fn code_of(crates: &[&str]) -> Vec<(String, String)> {
-    let is_inside = |path: &str| {
-        crates
-            .iter()
-            .any(|name| path.starts_with(&format!("crates/{name}/src/")))
-    };
+    let sources: Vec<String> = crates
+        .iter()
+        .map(|name| format!("{}/src/", Crate::named(name).directory))
+        .collect();
+    let is_inside = |path: &str| sources.iter().any(|start| path.starts_with(start));
     let mut lines = Vec::new();
     for path in crate::tidy::files("rs")
         .iter()
@@ -619,8 +595,8 @@ fn names(line: &str, word: &str) -> bool {
 
 #[test]
 fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
-    for driver in DRIVERS {
-        let code = code_of(driver);
+    for driver in [production_driver(), vec!["swarm"]] {
+        let code = code_of(&driver);
         for machine in SHARED_MACHINES {
             let makes = |line: &str| {
                 ["new", "start", "starting_from", "default"]
@@ -654,7 +630,7 @@ fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
 fn the_production_driver_has_no_loop_that_reads_proposes_and_retries() {
     let mut proposers = std::collections::BTreeSet::new();
     let mut function = String::new();
-    for (position, line) in code_of(PRODUCTION_DRIVER) {
+    for (position, line) in code_of(&production_driver()) {
         if let Some((_, signature)) = line.split_once("fn ") {
             let name = signature.split(['(', '<']).next();
             name.unwrap_or_default().clone_into(&mut function);
@@ -719,11 +695,31 @@ fn every_crate_has_only_the_dependencies_that_the_architecture_allows() {
     }
 }
 
+/// The previous test compares the manifests with the table, so it is enough to check the table.
+#[test]
+fn no_crate_may_use_a_higher_group() {
+    // The library and the CLI are above all groups.
+    let height = |name: &str| {
+        let group = Crate::named(name).group;
+        let position = GROUPS.into_iter().position(|known| Some(known) == group);
+        position.unwrap_or(GROUPS.len())
+    };
+    for (user, allowed) in ALLOWED {
+        for used in *allowed {
+            assert!(
+                height(used) <= height(user),
+                "{used} is in a higher group than {user}"
+            );
+        }
+    }
+}
+
 #[test]
 fn pure_crates_use_values_and_codecs_of_the_registry_only() {
+    let pure = pure_packages();
     for package in Metadata::read()
         .members()
-        .filter(|package| PURE.contains(&package.name.as_str()))
+        .filter(|package| pure.contains(&package.name))
     {
         for dependency in package.normal_dependencies() {
             let for_sim = package.name == "coracle-swarm"
@@ -743,8 +739,8 @@ fn pure_crates_use_values_and_codecs_of_the_registry_only() {
 #[test]
 fn pure_crates_reach_no_async_runtime_socket_or_client_however_indirectly() {
     let metadata = Metadata::read();
-    for member in PURE {
-        let built_from = metadata.built_from(member);
+    for member in pure_packages() {
+        let built_from = metadata.built_from(&member);
         for io in IO {
             assert!(!built_from.contains(io), "{member} is built from {io}");
         }
@@ -804,8 +800,8 @@ fn libraries_leave_the_version_of_the_typed_kinds_to_the_embedder() {
         .map(|(name, _)| *name)
         .filter(|name| *name != "coracle-cli")
     {
-        let directory = member.strip_prefix("coracle-").unwrap_or(member);
-        let manifest = crate::tidy::read(&format!("crates/{directory}/Cargo.toml"));
+        let directory = &Crate::named(member).directory;
+        let manifest = crate::tidy::read(&format!("{directory}/Cargo.toml"));
         let (normal, _) = manifest
             .split_once("[dev-dependencies]")
             .unwrap_or((&manifest, ""));

@@ -7,6 +7,7 @@ mod cycles;
 mod documents;
 mod help;
 mod layers;
+mod layout;
 mod metadata;
 mod openapi;
 mod sources;

@@ -3,6 +3,8 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
+use crate::layout::GROUPS;
+
 /// The maximum length of a file. A longer one has too many responsibilities.
 const LINES_MAX: usize = 1_100;
 
@@ -259,7 +261,10 @@ fn no_test_sleeps_in_real_time() {
 /// The files outside the `disk` crate that sync or rename files themselves, each with its reason.
 const OWN_WRITES: &[(&str, &str)] = &[
     ("crates/driver/server/src/audit.rs", "rotates a log"),
-    ("crates/driver/node-driver/src/volumes.rs", "syncs new directories"),
+    (
+        "crates/driver/node-driver/src/volumes.rs",
+        "syncs new directories",
+    ),
     (
         "crates/driver/node-driver/src/volumes/archive/snapshot.rs",
         "writes back a pod's mapped pages, so that its next write sets the file's times",
@@ -272,7 +277,10 @@ const OWN_WRITES: &[(&str, &str)] = &[
         "crates/io/fuse/src/mount_point.rs",
         "names a lock file that need not outlast a boot",
     ),
-    ("crates/io/images/src/store/index.rs", "appends to a journal"),
+    (
+        "crates/io/images/src/store/index.rs",
+        "appends to a journal",
+    ),
     (
         "crates/io/os/src/disk.rs",
         "has the system calls of the crate `disk`",
@@ -280,10 +288,6 @@ const OWN_WRITES: &[(&str, &str)] = &[
     (
         "crates/runtimes/runtime-docker/src/volume.rs",
         "switches projected files that the node writes again at its start",
-    ),
-    (
-        "crates/runtimes/runtime-wasm/src/compiler/cache.rs",
-        "writes through a checked handle, beside other processes",
     ),
     (
         "crates/io/sandbox/src/usage/sync.rs",
@@ -375,48 +379,20 @@ fn every_crate_takes_the_lints_of_the_workspace() {
     }
 }
 
-/// The nearest file wins, so a pure crate with its own file would lose the guard.
+/// Clippy reads only the nearest file, so a pure crate with its own file would lose the bans.
 #[test]
-fn only_crates_that_do_io_have_lints_of_their_own() {
-    let expected = [
-        "benches/clippy.toml",
-        "clippy.toml",
-        "crates/cli/clippy.toml",
-        "crates/coracle/clippy.toml",
-        "crates/driver/credentials/clippy.toml",
-        "crates/io/disk/clippy.toml",
-        "crates/io/fuse/clippy.toml",
-        "crates/io/http/clippy.toml",
-        "crates/io/images/clippy.toml",
-        "crates/driver/manifest/clippy.toml",
-        "crates/driver/member-handle/clippy.toml",
-        "crates/driver/member/clippy.toml",
-        "crates/io/network/clippy.toml",
-        "crates/driver/node-driver/clippy.toml",
-        "crates/io/os/clippy.toml",
-        "crates/io/outbound/clippy.toml",
-        "crates/driver/peers/clippy.toml",
-        "crates/io/probe/clippy.toml",
-        "crates/protobuf-build/clippy.toml",
-        "crates/runtimes/runtime-docker/clippy.toml",
-        "crates/runtimes/runtime-function/clippy.toml",
-        "crates/runtimes/runtime-wasm/clippy.toml",
-        "crates/io/sandbox/clippy.toml",
-        "crates/testing/search/clippy.toml",
-        "crates/driver/server/clippy.toml",
-        "crates/testing/simulation/clippy.toml",
-        "crates/runtimes/spin/clippy.toml",
-        "crates/io/sqlite/clippy.toml",
-        "crates/io/telemetry/clippy.toml",
-        "crates/driver/volume-driver/clippy.toml",
-        "examples/clippy.toml",
-        "tests/clippy.toml",
-    ];
+fn each_group_has_one_set_of_lints_and_the_swarm_has_those_of_the_core() {
+    const OF_SWARM: &str = "crates/testing/swarm/clippy.toml";
+    let of_groups = GROUPS.map(|group| format!("crates/{group}/clippy.toml"));
+    let mut expected = Vec::from(of_groups);
+    expected.extend(["crates/clippy.toml", OF_SWARM].map(str::to_owned));
+    expected.sort();
     let found: Vec<String> = files("toml")
         .into_iter()
         .filter(|path| path.ends_with("clippy.toml"))
         .collect();
     assert_eq!(found, expected);
+    assert_eq!(read(OF_SWARM), read("crates/core/clippy.toml"));
 }
 
 /// In a sorted table, a new row has only one possible place, and duplicates are easy to see.

@@ -1,6 +1,7 @@
 //! Every message that rejects something as unsupported has a row in
 //! `docs/reference/unsupported.md`, and every row has a message.
 
+use crate::layout::short_path;
 use crate::tidy::{files, read};
 
 /// The words that mark such a message, in lower case.
@@ -82,7 +83,7 @@ fn the_messages_about_unsupported_things_equal_their_rows() {
         .iter()
         .filter(|path| path.contains("/src/") && !path.contains("/tests"))
     {
-        let Some(file) = path.strip_prefix("crates/") else {
+        let Some(file) = short_path(path) else {
             continue;
         };
         let refuses = |text: &String| {
@@ -94,7 +95,7 @@ fn the_messages_about_unsupported_things_equal_their_rows() {
             literals(&read(path))
                 .into_iter()
                 .filter(refuses)
-                .map(|text| (text, file.to_owned())),
+                .map(|text| (text, file.clone())),
         );
     }
     let fits = |(part, place): &(&str, &str), (text, file): &(String, String)| {

@@ -15,6 +15,7 @@ use syn::{
     Attribute, DeriveInput, Expr, GenericArgument, Item, Lit, Meta, PathArguments, Type, UseTree,
 };
 
+use crate::layout::Crate;
 use crate::tidy::{files, is_test, read};
 
 /// The source files, and the schemas that have been referred to.
@@ -88,7 +89,7 @@ impl Schemas {
     fn find_by_path(&self, type_name: &str) -> Definition {
         let (library, _) = type_name.split_once("::").expect("a path");
         let (_, name) = type_name.rsplit_once("::").expect("a path");
-        self.find_in_crate(&directory_of(library), name)
+        self.find_in_crate(&Crate::named(library).name, name)
     }
 
     /// Resolves a name as the compiler would in `file`.
@@ -101,9 +102,9 @@ impl Schemas {
     /// If `path` is a type alias, returns the file that defines it and the aliased type.
     fn find_alias(&self, file: &str, path: &syn::Path) -> Option<(String, Type)> {
         let name = last_name(path);
-        let directory = self.crate_of_path(file, path);
+        let owner = self.crate_of_path(file, path);
         let (file, source) = self.sources.iter().find(|(file, source)| {
-            crate_of(file) == directory && source.contains(&format!("\npub type {name} ="))
+            crate_of(file) == owner && source.contains(&format!("\npub type {name} ="))
         })?;
         let items = syn::parse_file(source).unwrap().items;
         items.into_iter().find_map(|item| match item {
@@ -112,7 +113,7 @@ impl Schemas {
         })
     }
 
-    /// Returns the directory of the crate that a path in `file` refers to.
+    /// Returns the name of the crate that a path in `file` refers to.
     fn crate_of_path(&self, file: &str, path: &syn::Path) -> String {
         let first = path.segments[0].ident.to_string();
         let items = syn::parse_file(&self.sources[file]).unwrap().items;
@@ -125,20 +126,20 @@ impl Schemas {
         });
         let root = imported_from.unwrap_or(first);
         if root.starts_with("coracle_") {
-            directory_of(&root)
+            Crate::named(&root).name.clone()
         } else {
             crate_of(file).to_owned()
         }
     }
 
-    fn find_in_crate(&self, directory: &str, name: &str) -> Definition {
+    fn find_in_crate(&self, owner: &str, name: &str) -> Definition {
         let mut found: Vec<Definition> = self
             .sources
             .keys()
-            .filter(|file| crate_of(file) == directory)
+            .filter(|file| crate_of(file) == owner)
             .filter_map(|file| self.find_in_file(file, name))
             .collect();
-        assert_eq!(found.len(), 1, "serde types {name} in crates/{directory}");
+        assert_eq!(found.len(), 1, "serde types {name} in the crate {owner}");
         found.remove(0)
     }
 
@@ -362,13 +363,11 @@ fn derives_serialize(attributes: &[Attribute]) -> bool {
         .any(|list| list.path.is_ident("derive") && list.tokens.to_string().contains("Serialize"))
 }
 
-/// The directory below `crates/` of a library such as `coracle_key_value`.
-fn directory_of(library: &str) -> String {
-    library.trim_start_matches("coracle_").replace('_', "-")
-}
-
-fn crate_of(file: &str) -> &str {
-    file.split('/').nth(1).expect("the file is below crates/")
+/// The name of the crate that contains a file, such as `key-value`.
+fn crate_of(file: &str) -> &'static str {
+    &Crate::containing(file)
+        .expect("the file is in a crate")
+        .name
 }
 
 fn documentation(attributes: &[Attribute]) -> String {
