@@ -5,40 +5,49 @@
 //! 1. The server authorizes it. If that needs the authorizer, the request holds a slot meanwhile.
 //! 2. The server reads the body without a slot, or a client that sends none would keep the slot.
 //! 3. The handler runs, and holds a slot, a stream or both.
+//!
+//! The submodules have the handlers, by subject.
 
 use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PODS};
+use coracle_api::resources::PODS;
 use coracle_api::{ObjectKey, Reason, Request, Status, UserInfo};
 use coracle_apiserver::rbac::{
     GuestData, check_exec, check_guest_data, check_images, check_path, check_request,
 };
 use coracle_credentials::keyring::Credential;
-use coracle_engine::update::CancelDeletion;
 use coracle_manifest::caller::Caller;
 use coracle_manifest::route as manifests;
 use coracle_manifest::run::Verb;
 #[cfg(feature = "wasm")]
 use coracle_node_driver::component::route as calls;
-use coracle_node_driver::key_values::route as key_values;
 #[allow(clippy::wildcard_imports, reason = "the dispatcher names every row")]
 use coracle_routes::table::*;
-use coracle_routes::types::{BackupKeyFile, Empty, ImageList, OpenPorts, PrunedImages};
 use coracle_routes::{Consistency, Found, Operation, Payload, Permission, Rules, Slot};
 use http::Response;
 use http::request::Parts;
 
-#[cfg(feature = "diagnostics")]
-use super::diagnostics::{self, Wanted};
 use super::fair::{Flow, Turn};
-use super::request_body::{RequestBody, content_length};
+use super::request_body::RequestBody;
 use super::{
-    HttpServer, RemoteClient, accept, admin, body, caller, check_head, dashboard, explain, faults,
-    images, method, passed_headers, query, requests, restore, wait_for_turn,
+    HttpServer, RemoteClient, accept, admin, body, caller, check_head, dashboard, method,
+    passed_headers, query, wait_for_turn,
 };
-use crate::{admit, databases};
+use crate::databases;
+
+mod access;
+mod browser;
+mod cluster;
+mod guests;
+mod health;
+mod membership;
+mod sql;
+mod storage;
+
+/// What a handler that can fail returns.
+type Outcome = Result<Response<Body>, Status>;
 
 /// An authenticated request on its way to a handler.
 pub(super) struct Incoming<'a> {
@@ -274,415 +283,106 @@ impl<'a> Incoming<'a> {
         body: &mut RequestBody,
         turn: &mut Option<Turn>,
     ) -> Result<Response<Body>, Status> {
-        let server = self.server;
-        let parts = self.parts;
-        let user = &self.request.user;
-        let credential = self.credential();
-        let client = server.api.client(credential);
-        let store = &server.api.key_values;
-        let injector = || faults::injector(server.faults.as_deref());
         Ok(match route {
             RouteId::Apply => Box::pin(self.manifest(Verb::Apply, bytes, body, turn)).await?,
             RouteId::Delete => Box::pin(self.manifest(Verb::Delete, bytes, body, turn)).await?,
 
-            RouteId::GetStatus => {
-                let status = explain::status(server, &self.request, self.parameters(GetStatus));
-                reply(GetStatus, &Box::pin(status).await)
-            }
-            RouteId::Explain => {
-                let explanation = explain::why(server, &self.request, self.parameters(Explain));
-                reply(Explain, &Box::pin(explanation).await?)
-            }
-            RouteId::ListVerdicts => {
-                let scope = self.parameters(ListVerdicts);
-                let verdicts = explain::verdicts(server, &self.request, scope);
-                reply(ListVerdicts, &Box::pin(verdicts).await)
-            }
-            RouteId::GetAddress => reply(GetAddress, &server.api.cluster_address()),
-            RouteId::TrustNetwork => reply(TrustNetwork, &server.api.trust_networks()?),
-            RouteId::ListPorts => {
-                let tcp = server.open_ports.tcp().into_iter().collect();
-                let address = server.node_port_address.map(|ip| ip.to_string());
-                reply(ListPorts, &OpenPorts { tcp, address })
-            }
+            RouteId::GetStatus => self.get_status().await,
+            RouteId::Explain => self.explain().await?,
+            RouteId::ListVerdicts => self.list_verdicts().await,
+            RouteId::GetAddress => self.get_address(),
+            RouteId::TrustNetwork => self.trust_network()?,
+            RouteId::ListPorts => self.list_ports(),
 
-            RouteId::ListBuckets => {
-                let namespace = self.parameters(ListBuckets).namespace;
-                reply(ListBuckets, &key_values::list_buckets(store, &namespace))
-            }
-            RouteId::ListKeys => {
-                self.refuse_parameters_except("this path", &[])?;
-                let bucket = self.parameters(ListKeys);
-                reply(ListKeys, &key_values::list_keys(store, &bucket).await?)
-            }
-            RouteId::ClearBucket => {
-                self.refuse_parameters_except("this path", &[])?;
-                let bucket = self.parameters(ClearBucket);
-                let deleted = key_values::clear(store, client.as_ref(), &bucket).await?;
-                reply(ClearBucket, &deleted)
-            }
-            RouteId::GetValue => {
-                self.refuse_parameters_except("this path", &["key"])?;
-                body::plain(key_values::get(store, self.parameters(GetValue)).await?)
-            }
-            RouteId::SetValue => {
-                self.refuse_parameters_except("this path", &["key"])?;
-                key_values::set(store, client.as_ref(), self.parameters(SetValue), bytes).await?;
-                reply(SetValue, &Empty {})
-            }
-            RouteId::DeleteValue => {
-                self.refuse_parameters_except("this path", &["key"])?;
-                key_values::delete(store, client.as_ref(), self.parameters(DeleteValue)).await?;
-                reply(DeleteValue, &Empty {})
-            }
+            RouteId::ListBuckets => self.list_buckets(),
+            RouteId::ListKeys => self.list_keys().await?,
+            RouteId::ClearBucket => self.clear_bucket().await?,
+            RouteId::GetValue => self.get_value().await?,
+            RouteId::SetValue => self.set_value(bytes).await?,
+            RouteId::DeleteValue => self.delete_value().await?,
             #[cfg(feature = "wasm")]
-            RouteId::CallComponent => {
-                let message = "a browser must send a call as application/wave";
-                self.check_browser(|media| media == b"application/wave", message)?;
-                self.refuse_parameters_except("a call", &["container"])?;
-                let target = self.parameters(CallComponent);
-                let traceparent = parts.headers.get("traceparent");
-                let traceparent = traceparent.and_then(|value| value.to_str().ok());
-                let call = calls::respond(server.reach(), &target, &bytes, traceparent);
-                body::plain(Box::pin(call).await?)
-            }
+            RouteId::CallComponent => self.call_component(bytes).await?,
             #[cfg(not(feature = "wasm"))]
             RouteId::CallComponent => return Err(Status::unknown_path()),
 
-            RouteId::RunSql => {
-                self.check_sql_request()?;
-                let request = decode(RunSql, bytes)?;
-                let results = server.api.databases.run(self.database()?, user, request);
-                reply(RunSql, &Box::pin(results).await?)
-            }
-            RouteId::MigrateDatabase => {
-                self.check_sql_request()?;
-                let request = decode(MigrateDatabase, bytes)?;
-                let applied = server
-                    .api
-                    .databases
-                    .migrate(self.database()?, user, request);
-                reply(MigrateDatabase, &Box::pin(applied).await?)
-            }
-            RouteId::ExportDatabase => {
-                self.refuse_parameters_except("an export", &["database"])?;
-                let file = server.api.databases.export(self.database()?, user);
-                Box::pin(file).await?
-            }
-            RouteId::ImportDatabase => {
-                let claim = self.database()?;
-                let length = content_length(parts)?;
-                let file = body.parts(server)?;
-                Box::pin(server.api.databases.import(claim, user, length, file)).await?;
-                reply(ImportDatabase, &Empty {})
-            }
+            RouteId::RunSql => self.run_sql(bytes).await?,
+            RouteId::MigrateDatabase => self.migrate_database(bytes).await?,
+            RouteId::ExportDatabase => self.export_database().await?,
+            RouteId::ImportDatabase => self.import_database(body).await?,
+
             #[cfg(feature = "diagnostics")]
-            RouteId::RecordProfile => {
-                self.refuse_parameters_except("a profile", &["container", "seconds"])?;
-                let seconds = self.parameters(RecordProfile).seconds.unwrap_or_default();
-                let wanted = Wanted::Profile(std::time::Duration::from_secs(seconds));
-                // Both routes name a container in the same way.
-                let named = self.parameters(ReadCoreDump);
-                Box::pin(diagnostics::respond(server, parts, user, &named, wanted)).await?
-            }
+            RouteId::RecordProfile => self.record_profile().await?,
             #[cfg(feature = "diagnostics")]
-            RouteId::ReadCoreDump => {
-                self.refuse_parameters_except("a core dump", &["container"])?;
-                let named = self.parameters(ReadCoreDump);
-                let wanted = Wanted::CoreDump;
-                Box::pin(diagnostics::respond(server, parts, user, &named, wanted)).await?
-            }
+            RouteId::ReadCoreDump => self.read_core_dump().await?,
             #[cfg(not(feature = "diagnostics"))]
             RouteId::RecordProfile | RouteId::ReadCoreDump => {
                 let message = "profiles and core dumps need Coracle's feature `diagnostics`";
                 return Err(Status::bad_request(message));
             }
 
-            RouteId::InspectImage => {
-                let name = admin::name(self.parameters(InspectImage))?;
-                reply(InspectImage, &images::inspect(server, name).await?)
-            }
-            RouteId::ListImages => {
-                let images = server.list_images().await?;
-                reply(ListImages, &ImageList { images })
-            }
-            RouteId::ImportImage => {
-                let name = admin::name(self.parameters(ImportImage))?;
-                let imported = images::import(server, &name, body.take(), credential).await?;
-                reply(ImportImage, &imported)
-            }
-            RouteId::RemoveImage => {
-                let name = admin::name(self.parameters(RemoveImage))?;
-                server.remove_image(credential, &name).await?;
-                reply(RemoveImage, &Empty {})
-            }
-            RouteId::PruneImages => {
-                self.refuse_parameters_except("this path", &["name"])?;
-                let name = self.parameters(PruneImages).name;
-                let removed = server.prune_images(credential, name).await?;
-                reply(PruneImages, &PrunedImages { removed })
-            }
-            RouteId::ListVolumes => reply(ListVolumes, &server.api.list_volumes().await),
-            RouteId::ListKeptFiles => {
-                let list = server
-                    .api
-                    .volumes()
-                    .list_kept(self.parameters(ListKeptFiles))
-                    .await;
-                let list = list.map_err(|error| Status::bad_request(error.to_string()))?;
-                reply(ListKeptFiles, &list)
-            }
-            RouteId::GetRoom => {
-                let room = server.api.volumes().room(self.parameters(GetRoom)).await;
-                let room = room.map_err(|error| Status::bad_request(error.to_string()))?;
-                reply(GetRoom, &room)
-            }
-            RouteId::ListKeptVersions => {
-                let inventory = Box::pin(super::kept::inventory(&server.api)).await?;
-                reply(ListKeptVersions, &inventory)
-            }
-            RouteId::PurgeKeptFiles => {
-                let purged = server
-                    .api
-                    .volumes()
-                    .purge_kept(self.parameters(PurgeKeptFiles))
-                    .await;
-                purged.map_err(|error| Status::bad_request(error.to_string()))?;
-                reply(PurgeKeptFiles, &Empty {})
-            }
-            RouteId::CancelClaimDeletion => {
-                let named = self.parameters(CancelClaimDeletion);
-                let claim = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &named.namespace, &named.name);
-                server
-                    .api
-                    .update(credential, CancelDeletion { claim })
-                    .await?;
-                reply(CancelClaimDeletion, &Empty {})
-            }
-            RouteId::ListNamespaceImages => {
-                self.refuse_parameters_except("this path", &[])?;
-                let namespace = self.parameters(ListNamespaceImages).namespace;
-                let images = images::namespaced::list(server, &namespace).await?;
-                reply(ListNamespaceImages, &ImageList { images })
-            }
-            RouteId::ImportNamespaceImage => {
-                self.refuse_parameters_except("this path", &["name"])?;
-                let image = self.parameters(ImportNamespaceImage);
-                let import = images::namespaced::import(server, &image, bytes, credential);
-                reply(ImportNamespaceImage, &Box::pin(import).await?)
-            }
-            RouteId::RemoveNamespaceImage => {
-                self.refuse_parameters_except("this path", &["name"])?;
-                let name = images::namespaced::full_name(&self.parameters(RemoveNamespaceImage))?;
-                server.remove_image(credential, &name).await?;
-                reply(RemoveNamespaceImage, &Empty {})
-            }
+            RouteId::InspectImage => self.inspect_image().await?,
+            RouteId::ListImages => self.list_images().await?,
+            RouteId::ImportImage => self.import_image(body).await?,
+            RouteId::RemoveImage => self.remove_image().await?,
+            RouteId::PruneImages => self.prune_images().await?,
+            RouteId::ListVolumes => self.list_volumes().await,
+            RouteId::ListKeptFiles => self.list_kept_files().await?,
+            RouteId::GetRoom => self.get_room().await?,
+            RouteId::ListKeptVersions => self.list_kept_versions().await?,
+            RouteId::PurgeKeptFiles => self.purge_kept_files().await?,
+            RouteId::CancelClaimDeletion => self.cancel_claim_deletion().await?,
+            RouteId::ListNamespaceImages => self.list_namespace_images().await?,
+            RouteId::ImportNamespaceImage => self.import_namespace_image(bytes).await?,
+            RouteId::RemoveNamespaceImage => self.remove_namespace_image().await?,
             RouteId::OfferImage
             | RouteId::ReadImage
             | RouteId::ReadVolume
             | RouteId::SnapshotVolumes
             | RouteId::UploadVolume => Response::new(Box::pin(self.transfer(route, bytes)).await?),
 
-            RouteId::ListMembers => reply(ListMembers, &admin::members(server).await),
-            RouteId::MeetMember => {
-                let address = self.parameters(MeetMember).address;
-                reply(MeetMember, &admin::discover_member(server, &address).await?)
-            }
-            RouteId::TransferLeader => {
-                admin::transfer_lead(server, self.parameters(TransferLeader)).await?;
-                reply(TransferLeader, &Empty {})
-            }
-            RouteId::PromoteMember => {
-                admin::promote_member(server, self.parameters(PromoteMember), credential).await?;
-                reply(PromoteMember, &Empty {})
-            }
-            RouteId::RemoveMember => {
-                let member = self.parameters(RemoveMember);
-                let removal = admin::remove_member(server, member, credential).await?;
-                reply(RemoveMember, &removal)
-            }
-            RouteId::StopMember => {
-                let report = admin::stop_member(server, self.parameters(StopMember), user).await?;
-                reply(StopMember, &report)
-            }
-            RouteId::StartMember => {
-                admin::start_member(server, self.parameters(StartMember))?;
-                reply(StartMember, &Empty {})
-            }
-            RouteId::Shutdown => {
-                admin::stop(server, user).begin();
-                reply(Shutdown, &Empty {})
-            }
-            RouteId::GetStopRisks => {
-                let risks =
-                    explain::stop_risks(server, &self.request, self.parameters(GetStopRisks));
-                reply(GetStopRisks, &Box::pin(risks).await?)
-            }
-            RouteId::PrepareShutdown => {
-                reply(PrepareShutdown, &admin::stop(server, user).prepare().await?)
-            }
-            RouteId::PrepareClusterShutdown => {
-                let report = admin::stop(server, user).prepare_cluster().await?;
-                reply(PrepareClusterShutdown, &report)
-            }
-            RouteId::SaveClaims => reply(SaveClaims, &admin::stop(server, user).save().await?),
-            RouteId::HoldServices => {
-                let request = decode(HoldServices, bytes)?;
-                let needed = admin::stop(server, user).hold(request).await;
-                reply(HoldServices, &needed)
-            }
-            RouteId::StopPods => reply(StopPods, &admin::stop(server, user).stop_pods().await?),
+            RouteId::ListMembers => self.list_members().await,
+            RouteId::MeetMember => self.meet_member().await?,
+            RouteId::TransferLeader => self.transfer_leader().await?,
+            RouteId::PromoteMember => self.promote_member().await?,
+            RouteId::RemoveMember => self.remove_member().await?,
+            RouteId::StopMember => self.stop_member().await?,
+            RouteId::StartMember => self.start_member()?,
+            RouteId::Shutdown => self.shutdown(),
+            RouteId::GetStopRisks => self.get_stop_risks().await?,
+            RouteId::PrepareShutdown => self.prepare_shutdown().await?,
+            RouteId::PrepareClusterShutdown => self.prepare_cluster_shutdown().await?,
+            RouteId::SaveClaims => self.save_claims().await?,
+            RouteId::HoldServices => self.hold_services(bytes).await?,
+            RouteId::StopPods => self.stop_pods().await?,
 
-            RouteId::GetCa => {
-                let certificate = server.api.keyring.identity().ca.certificate.clone();
-                reply(GetCa, &certificate.into())
-            }
-            RouteId::Join => reply(Join, &admin::join(server, &bytes).await?),
-            RouteId::ListTokens => reply(ListTokens, &admit::list(&server.api)),
-            RouteId::CreateToken => {
-                let request = decode(CreateToken, bytes)?;
-                let token = server.join_token(credential, &request).await?;
-                reply(CreateToken, &token)
-            }
-            RouteId::RevokeToken => {
-                admit::revoke(&server.api, credential, &self.parameters(RevokeToken).id).await?;
-                reply(RevokeToken, &Empty {})
-            }
+            RouteId::GetCa => self.get_ca(),
+            RouteId::Join => self.join(bytes).await?,
+            RouteId::ListTokens => self.list_tokens(),
+            RouteId::CreateToken => self.create_token(bytes).await?,
+            RouteId::RevokeToken => self.revoke_token().await?,
+            RouteId::SignUser => self.sign_user(bytes)?,
+            RouteId::RevokeUser => self.revoke_user().await?,
+            RouteId::ReplaceKeys => self.replace_keys().await?,
 
-            RouteId::SignUser => {
-                let request = decode(SignUser, bytes)?;
-                reply(SignUser, &admin::sign_user(server, user, &request)?)
-            }
-            RouteId::RevokeUser => {
-                admin::revoke_user(server, user, self.parameters(RevokeUser), credential).await?;
-                reply(RevokeUser, &Empty {})
-            }
-            RouteId::ReplaceKeys => {
-                let replaced = admin::replace_keys(server, user, credential).await?;
-                reply(ReplaceKeys, &replaced)
-            }
+            RouteId::GetSettings => self.get_settings(),
+            RouteId::ChangeSettings => self.change_settings(bytes).await?,
+            RouteId::SaveSnapshot => self.save_snapshot(bytes).await?,
+            RouteId::RestoreNamespace => self.restore_namespace(body).await?,
+            RouteId::GetBackupKey => self.get_backup_key(),
+            RouteId::SetBackupSchedule => self.set_backup_schedule(bytes).await?,
+            RouteId::EndBackupSchedule => self.end_backup_schedule().await?,
 
-            RouteId::GetSettings => reply(GetSettings, &server.replica.view().settings()),
-            RouteId::ChangeSettings => {
-                // The change is merged into the stored settings as JSON.
-                let change = coracle_engine::settings::ChangeSettings::parse(&bytes)?;
-                if let Some(address) = change.shared_address() {
-                    server.api.check_shared_address(address).await?;
-                }
-                let settings = server.api.update(credential, change).await?;
-                reply(ChangeSettings, &settings)
-            }
-            RouteId::SaveSnapshot => {
-                admin::snapshot(server, user, decode(SaveSnapshot, bytes)?).await?
-            }
-            RouteId::RestoreNamespace => {
-                let message = "a browser must send a backup as application/octet-stream";
-                self.check_browser(|media| media == b"application/octet-stream", message)?;
-                self.refuse_parameters_except("a restore", &["existing"])?;
-                let wanted = self.parameters(RestoreNamespace);
-                let caller = self.caller();
-                Box::pin(restore::respond(server, &caller, parts, wanted, body)).await?
-            }
-            RouteId::GetBackupKey => {
-                let contents = server.api.keyring.identity().backup_key_file();
-                reply(GetBackupKey, &BackupKeyFile { contents })
-            }
-            RouteId::SetBackupSchedule => {
-                let change = decode(SetBackupSchedule, bytes)?;
-                let backups = server.schedule_backups(credential, change).await?;
-                reply(SetBackupSchedule, &backups)
-            }
-            RouteId::EndBackupSchedule => {
-                server.end_backup_schedule(credential).await?;
-                reply(EndBackupSchedule, &Empty {})
-            }
+            RouteId::ListFaults => self.list_faults()?,
+            RouteId::InjectFaults => self.inject_faults(bytes)?,
+            RouteId::RemoveFaults => self.remove_faults()?,
 
-            RouteId::ListFaults => reply(ListFaults, &faults::list(injector()?)),
-            RouteId::InjectFaults => {
-                faults::inject(injector()?, &server.replica.view(), &bytes)?;
-                reply(InjectFaults, &faults::list(injector()?))
-            }
-            RouteId::RemoveFaults => {
-                injector()?.heal();
-                reply(RemoveFaults, &faults::list(injector()?))
-            }
-
-            RouteId::CreateLink => {
-                let request = decode(CreateLink, bytes)?;
-                reply(CreateLink, &dashboard::link(server, parts, user, request)?)
-            }
-            RouteId::SignOut => {
-                dashboard::sign_out(parts)?;
-                reply(SignOut, &Empty {})
-            }
-            RouteId::SignIn => {
-                let request = decode(SignIn, bytes)?;
-                reply(SignIn, &dashboard::sign_in(server, parts, &request)?)
-            }
-            RouteId::ListRequests => {
-                let namespace = self.parameters(ListRequests).namespace;
-                let counts = requests::list(server, user, &namespace).await?;
-                reply(ListRequests, &counts)
-            }
-            RouteId::GetHistory => {
-                let history = dashboard::history::get(server, user, self.parameters(GetHistory));
-                reply(GetHistory, &Box::pin(history).await?)
-            }
-            RouteId::ListConnections => {
-                reply(ListConnections, &dashboard::calls(server, user).await)
-            }
+            RouteId::CreateLink => self.create_link(bytes)?,
+            RouteId::SignOut => self.sign_out()?,
+            RouteId::SignIn => self.sign_in(bytes)?,
+            RouteId::ListRequests => self.list_requests().await?,
+            RouteId::GetHistory => self.get_history().await?,
+            RouteId::ListConnections => self.list_connections().await,
         })
-    }
-
-    /// Serves images and volume files to other members, and receives the files of a restore.
-    async fn transfer(&self, route: RouteId, chunk: Bytes) -> Result<Body, Status> {
-        let copies = self.server.api.copies();
-        let volumes = self.server.api.volumes();
-        match route {
-            RouteId::OfferImage => {
-                let image = self.parameters(OfferImage);
-                copies
-                    .offer(&image.name)
-                    .await
-                    .map(|()| Body::empty())
-                    .map_err(|error| Status::bad_request(error.to_string()))
-            }
-            RouteId::ReadImage => {
-                let image = self.parameters(ReadImage);
-                let checksum = image.checksum.unwrap_or_default();
-                let contents = copies.contents(&image.node, &image.name, &checksum).await;
-                contents
-                    .map(Body::from_stream)
-                    .map_err(|error| Status::bad_request(error.to_string()))
-            }
-            RouteId::ReadVolume => {
-                let volume = self.parameters(ReadVolume);
-                let files = volumes.files(&volume.node, &volume.name).await;
-                files
-                    .map(Body::from_stream)
-                    .map_err(|error| Status::bad_request(error.to_string()))
-            }
-            RouteId::SnapshotVolumes => {
-                let wanted = self.parameters(SnapshotVolumes);
-                let names = wanted.name.split(',').map(str::to_owned).collect();
-                let frames = volumes.snapshot(&wanted.node, names).await;
-                frames
-                    .map(Body::from_stream)
-                    .map_err(|error| Status::bad_request(error.to_string()))
-            }
-            RouteId::UploadVolume => {
-                let place = self.parameters(UploadVolume);
-                let offset = place
-                    .offset
-                    .ok_or_else(|| Status::bad_request("the query must have the piece's offset"))?;
-                let uploaded = volumes.upload(&place.node, &place.upload, offset, chunk);
-                uploaded
-                    .await
-                    .map(|()| Body::empty())
-                    .map_err(|error| Status::bad_request(error.to_string()))
-            }
-            _ => unreachable!("{route:?} is not a transfer"),
-        }
     }
 
     /// Applies or deletes a whole manifest. Each object becomes a separate request on behalf of the
@@ -741,18 +441,6 @@ impl<'a> Incoming<'a> {
         caller
     }
 
-    /// Checks what all routes for databases require, and returns the authorized claim.
-    fn database(&self) -> Result<databases::Claim, Status> {
-        if self.parts.method == http::Method::POST {
-            self.check_browser(
-                |media| media.starts_with(b"application/json"),
-                "a browser must send SQL as application/json",
-            )?;
-        }
-        self.refuse_parameters_except("this path", &["database"])?;
-        self.database.clone().ok_or_else(Status::unknown_path)
-    }
-
     fn parameters<O: Operation>(&self, operation: O) -> O::Parameters {
         operation.parameters(&self.request.path, &self.request.query)
     }
@@ -771,13 +459,6 @@ impl<'a> Incoming<'a> {
             ))),
             None => Ok(()),
         }
-    }
-
-    /// Rejects statements from another site's page, or with a parameter such as `dryRun`.
-    fn check_sql_request(&self) -> Result<(), Status> {
-        let message = "a browser must send SQL as application/json";
-        self.check_browser(|media| media.starts_with(b"application/json"), message)?;
-        self.refuse_parameters_except("this path", &["database"])
     }
 
     /// Rejects a browser's request unless its media type requires a CORS preflight. Without one,

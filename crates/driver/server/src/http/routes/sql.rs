@@ -1,0 +1,64 @@
+//! The handlers for SQLite databases.
+
+use bytes::Bytes;
+use coracle_api::Status;
+use coracle_routes::table::{ImportDatabase, MigrateDatabase, RunSql};
+use coracle_routes::types::Empty;
+
+use super::{Incoming, Outcome, decode, reply};
+use crate::databases;
+use crate::http::request_body::{RequestBody, content_length};
+
+impl Incoming<'_> {
+    pub(super) async fn run_sql(&self, bytes: Bytes) -> Outcome {
+        let user = &self.request.user;
+        let claim = self.database()?;
+        let request = decode(RunSql, bytes)?;
+        let results = self
+            .server
+            .api
+            .databases
+            .run(claim, user, request);
+        Ok(reply(RunSql, &Box::pin(results).await?))
+    }
+
+    pub(super) async fn migrate_database(&self, bytes: Bytes) -> Outcome {
+        let user = &self.request.user;
+        let claim = self.database()?;
+        let request = decode(MigrateDatabase, bytes)?;
+        let applied = self
+            .server
+            .api
+            .databases
+            .migrate(claim, user, request);
+        Ok(reply(MigrateDatabase, &Box::pin(applied).await?))
+    }
+
+    pub(super) async fn export_database(&self) -> Outcome {
+        let user = &self.request.user;
+        self.refuse_parameters_except("an export", &["database"])?;
+        let file = self.server.api.databases.export(self.database()?, user);
+        Box::pin(file).await
+    }
+
+    pub(super) async fn import_database(&self, body: &mut RequestBody) -> Outcome {
+        let user = &self.request.user;
+        let claim = self.database()?;
+        let length = content_length(self.parts)?;
+        let file = body.parts(self.server)?;
+        Box::pin(self.server.api.databases.import(claim, user, length, file)).await?;
+        Ok(reply(ImportDatabase, &Empty {}))
+    }
+
+    /// Checks what all routes for databases require, and returns the authorized claim.
+    fn database(&self) -> Result<databases::Claim, Status> {
+        if self.parts.method == http::Method::POST {
+            self.check_browser(
+                |media| media.starts_with(b"application/json"),
+                "a browser must send SQL as application/json",
+            )?;
+        }
+        self.refuse_parameters_except("this path", &["database"])?;
+        self.database.clone().ok_or_else(Status::unknown_path)
+    }
+}
