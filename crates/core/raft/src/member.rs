@@ -167,7 +167,7 @@ impl Member {
                 hard_state,
                 ..
             } = restored;
-            let id = member.hand_over(WalBatch {
+            let id = member.request_persist(WalBatch {
                 entries,
                 hard_state: Some(hard_state),
                 ..WalBatch::default()
@@ -499,7 +499,7 @@ impl Member {
         let keep_from = log.before_tail(mark.index, self.config.tail, self.tail_bytes);
         log.set_snapshot(pointer.clone());
         log.compact(keep_from);
-        self.hand_over(WalBatch {
+        self.request_persist(WalBatch {
             snapshot: Some(pointer),
             compact_to: Some(keep_from),
             ..WalBatch::default()
@@ -512,7 +512,7 @@ impl Member {
         if log.first() <= index {
             log.compact(index);
             log.shrink();
-            self.hand_over(WalBatch {
+            self.request_persist(WalBatch {
                 compact_to: Some(index),
                 ..WalBatch::default()
             });

@@ -112,7 +112,7 @@ impl Member {
                 last.1 = ready.number();
             }
         } else {
-            let id = self.hand_over(batch);
+            let id = self.request_persist(batch);
             self.persisting.push_back((id, ready.number()));
             if installed > 0 {
                 self.installing = Some((id, installed));
@@ -138,7 +138,7 @@ impl Member {
         }
         self.commit_unwritten_since = None;
         self.written = self.hard_state;
-        let id = self.hand_over(WalBatch {
+        let id = self.request_persist(WalBatch {
             hard_state: Some(self.hard_state),
             ..WalBatch::default()
         });
@@ -157,7 +157,8 @@ impl Member {
         before.is_joint() && *index > self.written.commit
     }
 
-    pub(super) fn hand_over(&mut self, batch: WalBatch) -> PersistId {
+    /// Asks the driver to write a batch to the log. It reports the returned ID once that is durable.
+    pub(super) fn request_persist(&mut self, batch: WalBatch) -> PersistId {
         let id = self.next_persist;
         self.next_persist = PersistId(id.0 + 1);
         self.out.push(Output::Persist(id, batch));
