@@ -144,11 +144,6 @@ pub(crate) async fn request(
         connection::check(&response)?;
         bail!("the server's response is not a list of objects");
     };
-    if code == 404 && report.objects.is_empty() {
-        bail!(
-            "the cluster runs an older Coracle, which cannot apply whole manifests; restart it, or use kubectl"
-        );
-    }
     cli::relocate(&mut report, manifest);
     report.code = code.as_u16();
     Ok(report)

@@ -1,8 +1,8 @@
 //! Upgrades a running cluster. One machine after another restarts with the next version, while
 //! clients write and pods run.
 //!
-//! The earlier version is this binary at a lower feature level, or the real one that
-//! `CORACLE_TESTS_EARLIER` names.
+//! The earlier version is this binary, or the one that `CORACLE_TESTS_EARLIER` names. The next
+//! version is this binary at a higher feature level.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -19,7 +19,6 @@ use crate::tests;
 tests! {
     the_data_directory_and_the_backup_of_each_release_start: [Program("tar")],
     machines_of_two_versions_are_one_cluster_until_all_are_upgraded: [Members(3)],
-    a_cluster_with_an_older_member_gets_no_shared_address: [],
 }
 
 /// The earlier releases, whose archives `scripts/record-release.sh` created.
@@ -103,19 +102,6 @@ fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
         other => Err(other),
     });
     an_old_version_does_not_come_back(&mut members[1], old);
-}
-
-fn a_cluster_with_an_older_member_gets_no_shared_address() {
-    let mut member = Cluster::not_started();
-    let mut older = program(member.directory());
-    older.env("CORACLE_FEATURE_LEVEL", "2");
-    let listen = format!("{}:0", member.ip());
-    member.run_program(older, &["up", "--listen", &listen]);
-    eventually("the level is recorded", || reports_level(&member, 0, 2));
-    let refusal = member
-        .coracle(&["settings", "--address", "192.0.2.50"])
-        .fails();
-    assert!(refusal.contains("to be upgraded"), "{refusal}");
 }
 
 fn three_of(earlier: &OsStr) -> [Cluster; 3] {

@@ -11,7 +11,7 @@ use crate::args::ClusterSelector;
 use crate::connection::{self, Connection};
 use crate::terminal::print_line;
 
-/// Asks for the cluster's name and shared address. An earlier version has neither.
+/// Asks for the cluster's name and shared address. If the request fails, the result has neither.
 pub(super) async fn of(connection: &Connection) -> ClusterAddress {
     connection
         .call(GetAddress, &(), &())

@@ -10,7 +10,6 @@ mod lost;
 mod origin;
 mod originals;
 mod shared_volumes;
-mod versions;
 mod writers;
 
 use std::collections::BTreeSet;
@@ -233,7 +232,6 @@ impl<'a> Stack<'a> {
     pub(super) async fn roll_out(&self, plan: &Plan) -> Result<()> {
         let existing = Existing::read(self).await?;
         existing.check(plan)?;
-        versions::check(self.connection).await?;
         shared_volumes::check(self, &existing, plan).await?;
         originals::check(self, &existing, plan).await?;
         let imports = import::find(self, plan, &existing).await?;

@@ -30,7 +30,9 @@ const DNS_PREFIX_MAX: u8 = 27;
 pub(crate) fn missing(view: &View, options: &ServerOptions) -> Vec<Action> {
     let mut objects = desired(options);
     if options.components.controllers {
-        objects.extend([dns(view, options)].into_iter().chain(local_class(view)));
+        objects.push(dns(view, options));
+        objects.extend(local_class(view));
+        objects.push(replicated_class());
     } else {
         // kube-apiserver does not create these classes, and a default class would change a test's
         // objects.
@@ -122,16 +124,14 @@ fn local_class(view: &View) -> Option<(ObjectKey, Value)> {
         .then(|| (ObjectKey::new(STORAGE_CLASSES, "", "local"), class))
 }
 
-/// The action that creates the StorageClass `replicated`, unless a class has that name.
-pub(crate) fn replicated_class(view: &View, options: &ServerOptions) -> Option<Action> {
+fn replicated_class() -> (ObjectKey, Value) {
     let key = ObjectKey::new(STORAGE_CLASSES, "", storage::REPLICATED_CLASS);
-    let object = json!({
+    let class = json!({
         "kind": "StorageClass", "apiVersion": "storage.k8s.io/v1",
         "metadata": {"name": storage::REPLICATED_CLASS},
         "provisioner": storage::REPLICATED_DRIVER, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
     });
-    (options.components.controllers && view.object(&key).is_none())
-        .then_some(Action::Create { key, object })
+    (key, class)
 }
 
 /// The mandatory objects of API Priority and Fairness, with Kubernetes' values.

@@ -763,11 +763,9 @@ impl ControlPlane {
     }
 
     fn lead(&mut self, now: Now, is_tick: bool, out: &mut Vec<Output>) {
-        let level = self.feature_level();
         let (Some(leader), Some(term)) = (&mut self.leader, self.leading) else {
             return;
         };
-        leader.follow_feature_level(level, &self.view, now);
         let requests = if is_tick {
             leader.run(&self.view, now)
         } else {

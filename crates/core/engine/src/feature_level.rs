@@ -18,9 +18,7 @@ use crate::{Input, Output, ProposalId};
 
 /// This binary's feature level. It increases with every version that writes data its predecessor
 /// cannot read.
-pub const FEATURE_LEVEL: u32 = 3;
-/// The level from which a cluster has replicated volumes.
-pub(crate) const REPLICATED_VOLUMES_LEVEL: u32 = 2;
+pub const FEATURE_LEVEL: u32 = 1;
 /// How often a member proposes its level until the record has it, and how often the leader checks
 /// the others'.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -26,7 +26,6 @@ use coracle_store::{Change, View};
 use serde_json::Value;
 
 use crate::bootstrap;
-use crate::feature_level::REPLICATED_VOLUMES_LEVEL;
 use crate::leader::action::ActionId;
 
 /// How many keys are reconciled in one step, and how many pods are placed: a step stays under a
@@ -122,8 +121,6 @@ pub(crate) struct Leader {
     /// The revision of the view that `registry` comes from.
     registry_at: Revision,
     options: Arc<ServerOptions>,
-    /// The feature level whose default objects this leader has created.
-    feature_level: u32,
     batches: LookupMap<u64, ActionBatch>,
     /// The requests in flight and their deadlines. IDs increase, so the oldest comes first.
     awaited: BTreeMap<ActionId, (Instant, Awaited)>,
@@ -159,7 +156,6 @@ impl Leader {
             registry: view.registry(),
             registry_at: view.revision(),
             options,
-            feature_level: 0,
             batches: LookupMap::default(),
             awaited: BTreeMap::new(),
             refused: Vec::new(),
@@ -180,15 +176,6 @@ impl Leader {
         self.manager.resync(view);
         let missing = bootstrap::missing(view, &self.options);
         self.bootstrap(missing.into(), now);
-    }
-
-    /// Creates the default objects that a higher feature level of the cluster allows.
-    pub(crate) fn follow_feature_level(&mut self, level: u32, view: &View, now: Now) {
-        if self.feature_level < REPLICATED_VOLUMES_LEVEL && level >= REPLICATED_VOLUMES_LEVEL {
-            let class = bootstrap::replicated_class(view, &self.options);
-            self.bootstrap(class.into_iter().collect(), now);
-        }
-        self.feature_level = self.feature_level.max(level);
     }
 
     /// The first action ID for this member's next term as leader.

@@ -128,8 +128,7 @@ pub struct Machine {
     /// The size of the stored objects in bytes.
     #[serde(default)]
     pub store_bytes: u64,
-    /// The store size at which the cluster rejects new objects, in bytes. Members that run an older
-    /// version do not report it.
+    /// The store size at which the cluster rejects new objects, in bytes.
     pub store_quota_bytes: Option<u64>,
     /// The certificates that clients check.
     pub certificates: Vec<Certificate>,

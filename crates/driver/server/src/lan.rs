@@ -7,17 +7,13 @@ use coracle_api::typed::Node;
 use coracle_api::well_known::HOST_NETWORK_CONDITION;
 use coracle_api::{ObjectKey, Status};
 use coracle_engine::membership::shared_address::holder;
-use coracle_engine::{ClusterRecord, Published as _};
+use coracle_engine::Published as _;
 use coracle_network::dns::MULTICAST_PORT;
 use coracle_peers::lan::{LanReport, Obstacle};
 use coracle_routes::types::{ClusterAddress, TrustedNetworks};
 use coracle_why::{Member, Role};
 
 use crate::api_server::ApiServer;
-
-/// The feature level from which every leader moves the shared address, and no member drops it from
-/// the settings.
-const SHARED_ADDRESS_LEVEL: u32 = 3;
 
 impl ApiServer {
     pub(crate) fn cluster_address(&self) -> ClusterAddress {
@@ -36,13 +32,6 @@ impl ApiServer {
         self.replica.read().await?;
         if self.replica.view().settings().shared_address() == Some(address) {
             return Ok(());
-        }
-        // A new cluster has level 0 until its founder has recorded its own.
-        let level = ClusterRecord::of(&self.replica.view()).feature_level;
-        if (1..SHARED_ADDRESS_LEVEL).contains(&level) {
-            return Err(Status::bad_request(
-                "a shared address needs all full members to be upgraded; `coracle members` names the older ones",
-            ));
         }
         // A member that is switched off answers no probe.
         let members = self.data_plane.api.member_addresses();

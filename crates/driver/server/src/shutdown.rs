@@ -121,17 +121,15 @@ impl Stop {
     ) -> Result<StopReport, Status> {
         let failed = |error| Status::bad_request(not_stopped(peer, &error));
         match self.call(network, peer.id, PrepareShutdown).await {
-            // An earlier version, or the user's role, may have only the second route.
-            Err(error @ PeerError::Refused(status)) => {
+            // The user's role may allow only the second route.
+            Err(error @ PeerError::Refused(_)) => {
                 let mut report = self
                     .call(network, peer.id, Shutdown)
                     .await
                     .map_err(failed)?;
-                if status != StatusCode::NOT_FOUND {
-                    report.problems.push(format!(
-                        "the member does not report whether its pods have saved their data: {error}"
-                    ));
-                }
+                report.problems.push(format!(
+                    "the member does not report whether its pods have saved their data: {error}"
+                ));
                 Ok(report)
             }
             prepared => {

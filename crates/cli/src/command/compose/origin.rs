@@ -41,7 +41,7 @@ pub(super) fn check(project: &Project, existing: &Existing<'_>) -> Result<()> {
     let name = project.name();
     let is_defined = |workload: &&Value| project.may_define(owning_service(service_of(workload)));
     let has_common_service = workloads.iter().any(is_defined);
-    // Earlier versions and `--output` record no origin.
+    // The objects that `--output` prints have no origin.
     let Some(origin) = origins.first() else {
         ensure!(
             has_common_service,

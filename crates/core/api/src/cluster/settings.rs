@@ -34,7 +34,7 @@ const KUBERNETES_NODE_GRACE: Duration = Duration::from_secs(50);
 pub const KUBERNETES_TOLERATION: Duration = Duration::from_mins(5);
 
 /// In `status.declaredFeatures`: the node sends a heartbeat every [`FAST_HEARTBEAT_INTERVAL`], so
-/// the short defaults apply to it. Fake nodes and members of earlier versions don't.
+/// the short defaults apply to it. Fake nodes don't, nor does a single member without a listener.
 pub const FEATURE_FAST_FAILOVER: &str = "CoracleFastFailover";
 /// The heartbeat interval of a node with [`FEATURE_FAST_FAILOVER`].
 pub const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -164,31 +164,10 @@ pub enum SettingsError {
 
 /// The stored object that holds the settings.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(from = "StoredSettings")]
+#[serde(default)]
 pub struct SettingsObject {
     /// The settings.
     pub spec: ClusterSettings,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct StoredSettings {
-    spec: ClusterSettings,
-    /// Earlier versions lack this field, and store Kubernetes' timings although nobody chose them.
-    omits_default_timings: bool,
-}
-
-impl From<StoredSettings> for SettingsObject {
-    fn from(stored: StoredSettings) -> Self {
-        let mut spec = stored.spec;
-        if !stored.omits_default_timings {
-            spec.node_grace_seconds
-                .take_if(|seconds| *seconds == KUBERNETES_NODE_GRACE.as_secs());
-            spec.pod_toleration_seconds
-                .take_if(|seconds| *seconds == KUBERNETES_TOLERATION.as_secs());
-        }
-        Self { spec }
-    }
 }
 
 impl ClusterSettings {
@@ -204,7 +183,7 @@ impl ClusterSettings {
         if let Some(spec) = spec.as_object_mut() {
             spec.retain(|_, value| *value != json!([]) && *value != "");
         }
-        json!({"metadata": {"name": NAME}, "spec": spec, "omitsDefaultTimings": true})
+        json!({"metadata": {"name": NAME}, "spec": spec})
     }
 
     /// The default settings, but with Kubernetes' timings for all nodes.
@@ -281,14 +260,6 @@ impl ClusterSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_timings_of_kubernetes_count_as_chosen_only_if_this_version_stored_them() {
-        let read = |body| serde_json::from_value::<SettingsObject>(body).unwrap().spec;
-        let chosen = ClusterSettings::with_kubernetes_timings();
-        assert_eq!(read(chosen.body()), chosen);
-        assert_eq!(read(json!({"spec": chosen})), ClusterSettings::default());
-    }
 
     #[test]
     fn omitted_settings_use_the_defaults() {

@@ -18,7 +18,7 @@ use crate::{MemberRecord, Wants};
 
 /// How long a member waits for its pods to move. Those with data usually save meanwhile.
 pub const MOVE_WAIT: Duration = Duration::from_secs(30);
-/// How long it waits for the leader's first report. A leader of an earlier version sends none.
+/// How long it waits for the leader's first report.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 
 /// A member that stops while the others keep running.
