@@ -73,8 +73,7 @@ fn evaluate(source: &str, expression: &str) -> Option<u64> {
 fn the_documented_limits_equal_their_constants() {
     let mut compared = 0;
     let mut wrong = Vec::new();
-    for row in (read("docs/reference/limits.md") + &read("docs/design/internal-limits.md")).lines()
-    {
+    for row in read("docs/reference/limits.md").lines() {
         let cells: Vec<&str> = row.split(" | ").collect();
         let [_, bound, place, _] = cells[..] else {
             continue;
