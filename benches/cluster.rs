@@ -1,11 +1,9 @@
 //! Measures a cluster in this process against its targets:
 //! `cargo bench -p coracle-benches [-- PART..]`.
 //!
-//! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, jobs,
-//! calls, members (or members-idle, members-catch-up, members-failover), network
-//! (or network-proxy, network-dns, network-services), containers (or containers-start,
-//! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short,
-//! wasm-files, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero), plugins (or
+//! Parts: definitions, jobs, calls, members (or members-idle, members-catch-up, members-failover),
+//! network (or network-proxy, network-dns, network-services), containers (or containers-start,
+//! containers-many, containers-tunnel), wasm (or wasm-files, wasm-hostile, wasm-from-zero), plugins (or
 //! plugins-new, plugins-reused, plugins-echo, plugins-deploy, plugins-failover, plugins-restart),
 //! mounts (or mounts-handover, mounts-untar, mounts-pgbench); all of them without an argument.
 //!
@@ -33,9 +31,8 @@ use std::process::ExitCode;
 use coracle_benches::compare::envtest;
 use coracle_benches::network::tunnel;
 use coracle_benches::{
-    Report, access, backup, calls, client, compare, containers, cpu, definitions, deletions,
-    deployment, dev, jobs, languages, lists, members, mounts, network, plugins, scale, scheduling,
-    start, volumes, wasm, writes,
+    Report, backup, calls, client, compare, containers, definitions, dev, jobs, languages, members,
+    mounts, network, plugins, scale, volumes, wasm,
 };
 
 /// The same allocator as the `coracle` binary.
@@ -74,35 +71,11 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
     let wanted = |part: &str| parts.is_empty() || is_named(part);
     let mut report = Report::default();
     runtime.block_on(async {
-        if wanted("start") {
-            start::measure(&mut report).await?;
-        }
-        if wanted("deployment") {
-            deployment::measure(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
-        }
-        if wanted("cpu") {
-            cpu::measure(&mut report).await?;
-        }
-        if wanted("writes") {
-            writes::measure(&mut report).await?;
-        }
         if wanted("jobs") {
             jobs::measure(&mut report).await?;
         }
-        if wanted("lists") {
-            lists::measure(&mut report).await?;
-        }
-        if wanted("access") {
-            access::measure(&mut report).await?;
-        }
-        if wanted("scheduling") {
-            scheduling::measure(&mut report).await?;
-        }
         if wanted("definitions") {
             definitions::measure(&mut report).await?;
-        }
-        if wanted("deletions") {
-            deletions::measure(&mut report).await?;
         }
         if wanted("calls") {
             calls::measure(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;

@@ -5,7 +5,6 @@ use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -16,7 +15,6 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -30,31 +28,10 @@ pub(crate) struct Order {
     pub(crate) address: SocketAddr,
     pub(crate) token: String,
     pub(crate) ca_certificate: String,
-    pub(crate) work: Work,
+    pub(crate) reads: Reads,
 }
 
-/// The client's work.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Work {
-    /// Creates objects over many connections, and reports the total time in seconds.
-    Creates(Creates),
-    /// Reads a path repeatedly over one connection. Reports the duration of each read in seconds,
-    /// and the size of the last response.
-    Reads(Reads),
-}
-
-/// Objects to create.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Creates {
-    pub(crate) connections: usize,
-    pub(crate) requests: usize,
-    /// Where objects are created.
-    pub(crate) path: String,
-    /// An object template. `NAME` is replaced with each object's name.
-    pub(crate) object: String,
-}
-
-/// A path to read.
+/// A path to read repeatedly over one connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Reads {
     pub(crate) version: Version,
@@ -70,13 +47,14 @@ pub(crate) enum Version {
     Http2,
 }
 
-/// Runs the client in a separate process and returns its result.
-pub(crate) fn run<T: DeserializeOwned>(cluster: &Cluster, work: Work) -> anyhow::Result<T> {
+/// Runs the client in a separate process. Returns the duration of each read, and the size of the
+/// last response.
+pub(crate) fn run(cluster: &Cluster, reads: Reads) -> anyhow::Result<(Vec<Duration>, usize)> {
     let order = Order {
         address: cluster.address().context("the cluster listens")?,
         token: cluster.token(),
         ca_certificate: cluster.ca_certificate(),
-        work,
+        reads,
     };
     let mut child = Command::new(std::env::current_exe()?)
         .arg(ARGUMENT)
@@ -104,12 +82,8 @@ pub fn main() -> anyhow::Result<()> {
         .worker_threads(2)
         .enable_all()
         .build()?;
-    let response = runtime.block_on(async {
-        anyhow::Ok(match order.work.clone() {
-            Work::Creates(creates) => serde_json::to_string(&create(&order, creates).await?)?,
-            Work::Reads(reads) => serde_json::to_string(&read(&order, &reads).await?)?,
-        })
-    })?;
+    let measured = runtime.block_on(read(&order, &order.reads))?;
+    let response = serde_json::to_string(&measured)?;
     println!("{response}");
     Ok(())
 }
@@ -229,61 +203,4 @@ async fn read(order: &Order, reads: &Reads) -> anyhow::Result<(Vec<Duration>, us
         times.push(started.elapsed());
     }
     Ok((times, size))
-}
-
-async fn create(order: &Order, creates: Creates) -> anyhow::Result<f64> {
-    let creates = Arc::new(creates);
-    let next = Arc::new(AtomicUsize::new(0));
-    let mut senders = Vec::new();
-    for _ in 0..creates.connections {
-        let io = connect(order, Version::Http1).await?;
-        let (sender, connection) = hyper::client::conn::http1::handshake(io).await?;
-        tokio::spawn(connection);
-        senders.push(sender);
-    }
-    let order = Arc::new(order.clone());
-    let started = Instant::now();
-    let start = |sender| {
-        tokio::spawn(work(
-            sender,
-            Arc::clone(&order),
-            Arc::clone(&creates),
-            Arc::clone(&next),
-        ))
-    };
-    let workers: Vec<_> = senders.into_iter().map(start).collect();
-    for worker in workers {
-        worker.await??;
-    }
-    Ok(started.elapsed().as_secs_f64())
-}
-
-async fn work(
-    mut sender: hyper::client::conn::http1::SendRequest<Full<Bytes>>,
-    order: Arc<Order>,
-    creates: Arc<Creates>,
-    next: Arc<AtomicUsize>,
-) -> anyhow::Result<()> {
-    loop {
-        let number = next.fetch_add(1, Ordering::Relaxed);
-        if number >= creates.requests {
-            return Ok(());
-        }
-        let body = creates
-            .object
-            .replace("NAME", &format!("bench-{number:06}"));
-        let request = request(&order, Version::Http1, "POST", &creates.path)
-            .header("content-type", "application/json")
-            .header("accept", "application/json")
-            .body(Full::new(Bytes::from(body)))?;
-        sender.ready().await?;
-        let response = sender.send_request(request).await?;
-        let status = response.status();
-        let body = response.into_body().collect().await?.to_bytes();
-        ensure!(
-            status == http::StatusCode::CREATED,
-            "{status}: {}",
-            String::from_utf8_lossy(&body)
-        );
-    }
 }

@@ -16,6 +16,7 @@ use crate::report::median;
 use crate::{Report, Target, containers, wasm};
 
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
+const ENDS: &str = r#"(module (memory (export "memory") 1) (func (export "_start")))"#;
 /// The number of Jobs that are timed in sequence.
 const RUNS: usize = 20;
 const TIMEOUT: Duration = Duration::from_mins(5);
@@ -46,7 +47,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         images.push((image.clone(), file));
         anyhow::Ok(json!({"name": "main", "image": image}))
     };
-    let ends = module("ends", wasm::ENDS)?;
+    let ends = module("ends", ENDS)?;
     let sleeps = module("sleeps", wasm::SLEEPS)?;
     let extras = Extras {
         wasm: Some(WasmNode { pods: 1000, images }),

@@ -3,30 +3,22 @@
 //! Each module measures one thing and passes the result to the [`Report`], which prints it with its
 //! target. `cluster.rs` runs them.
 
-pub mod access;
 pub mod backup;
 pub mod calls;
 pub mod client;
 pub mod compare;
 pub mod containers;
-pub mod cpu;
 pub mod definitions;
-pub mod deletions;
-pub mod deployment;
 pub mod dev;
 pub mod jobs;
 pub mod languages;
-pub mod lists;
 pub mod members;
 pub mod mounts;
 pub mod network;
 pub mod plugins;
 pub mod scale;
-pub mod scheduling;
-pub mod start;
 pub mod volumes;
 pub mod wasm;
-pub mod writes;
 
 mod load;
 mod objects;

@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use crate::client::{self, Order, Version, Work};
+use crate::client::{self, Order, Version};
 
 /// The size of a value, in bytes.
 const VALUE: usize = 1 << 10;
@@ -143,7 +143,7 @@ impl Api {
             address,
             token,
             ca_certificate,
-            work: Work::Reads(reads),
+            reads,
         });
         let (sender, connection) =
             http1::handshake(client::connect(&order, Version::Http1).await?).await?;

@@ -121,12 +121,14 @@ pub(crate) async fn until_count(
     }
 }
 
-/// Polls until an object is deleted.
-pub(crate) async fn until_gone(cluster: &Cluster, path: &str) -> anyhow::Result<()> {
-    let started = Instant::now();
-    while cluster.request(get(path)).await.status != 404 {
-        ensure!(started.elapsed() < WAIT, "{path} was not deleted");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    Ok(())
+pub(crate) async fn patch(cluster: &Cluster, path: String, change: &Value) -> anyhow::Result<()> {
+    let request = Request::new(Method::Patch, path, UserInfo::admin("admin"));
+    send(
+        cluster,
+        request
+            .content_type("application/merge-patch+json")
+            .json(change.clone()),
+    )
+    .await
+    .map(drop)
 }

@@ -67,7 +67,6 @@ pub(crate) async fn timed<T>(future: impl Future<Output = T>) -> (Duration, T) {
 
 /// A stopwatch for the CPU time of this process's threads.
 pub(crate) struct CpuTime {
-    counts: fn(&str) -> bool,
     /// Each thread's CPU time at the start, in nanoseconds.
     before: BTreeMap<OsString, u64>,
 }
@@ -75,24 +74,7 @@ pub(crate) struct CpuTime {
 impl CpuTime {
     /// The CPU time of all threads.
     pub(crate) fn of_all() -> anyhow::Result<Self> {
-        Self::of(|_| true)
-    }
-
-    /// The CPU time of the threads that run guests and nothing else.
-    pub(crate) fn of_guests() -> anyhow::Result<Self> {
-        Self::of(|name| matches!(name, "coracle-service" | "coracle-guest" | "coracle-busy"))
-    }
-
-    /// The CPU time of all threads but those of spinning guests.
-    pub(crate) fn without_spinning_guests() -> anyhow::Result<Self> {
-        Self::of(|name| name != "coracle-busy")
-    }
-
-    fn of(counts: fn(&str) -> bool) -> anyhow::Result<Self> {
-        Ok(Self {
-            counts,
-            before: threads(counts)?,
-        })
+        Ok(Self { before: threads()? })
     }
 
     /// Returns the CPU time since the start. Threads that have exited are not counted, but the
@@ -101,33 +83,30 @@ impl CpuTime {
         let since =
             |(thread, now): (_, u64)| now - self.before.get(&thread).copied().unwrap_or_default();
         Ok(Duration::from_nanos(
-            threads(self.counts)?.into_iter().map(since).sum(),
+            threads()?.into_iter().map(since).sum(),
         ))
     }
 }
 
 /// Returns each thread's CPU time in nanoseconds, by thread ID.
-fn threads(counts: fn(&str) -> bool) -> anyhow::Result<BTreeMap<OsString, u64>> {
+fn threads() -> anyhow::Result<BTreeMap<OsString, u64>> {
     let mut threads = BTreeMap::new();
     for task in std::fs::read_dir("/proc/self/task")? {
         let task = task?;
-        let read = |file: &str| std::fs::read_to_string(task.path().join(file));
-        // A thread that has just exited has neither file.
-        let (Ok(name), Ok(text)) = (read("comm"), read("schedstat")) else {
+        // A thread that has just exited has no such file.
+        let Ok(text) = std::fs::read_to_string(task.path().join("schedstat")) else {
             continue;
         };
-        if counts(name.trim_end()) {
-            let nanos = text
-                .split_whitespace()
-                .next()
-                .and_then(|field| field.parse().ok());
-            threads.insert(
-                task.file_name(),
-                nanos.context("/proc/self/task/*/schedstat has no CPU time")?,
-            );
-        }
+        let nanos = text
+            .split_whitespace()
+            .next()
+            .and_then(|field| field.parse().ok());
+        threads.insert(
+            task.file_name(),
+            nanos.context("/proc/self/task/*/schedstat has no CPU time")?,
+        );
     }
-    anyhow::ensure!(!threads.is_empty(), "/proc/self/task names no such thread");
+    anyhow::ensure!(!threads.is_empty(), "/proc/self/task names no thread");
     Ok(threads)
 }
 

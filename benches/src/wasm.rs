@@ -1,6 +1,5 @@
-//! The cost of WebAssembly pods. The parts measure starts, short containers and pods, requests
-//! against a native server, and ten thousand pods on a node. Others measure CPU limits, the effect
-//! of hostile guests, and a computing guest's share beside a service.
+//! The cost of WebAssembly pods: requests and static files beside other servers, the effect of
+//! hostile guests on a service, and the first response of a service that was scaled to zero.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,39 +7,37 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 
-use crate::{Report, cpu};
+use crate::Report;
 
-mod density;
 mod files;
 mod from_zero;
 mod hostile;
 mod ingress;
 mod nginx;
 mod pages;
-mod port;
 mod routes;
 pub(crate) mod serving;
-mod shares;
-mod short;
 
-pub(crate) use density::SLEEPS;
-pub(crate) use port::ENDS;
 pub use serving::{ARGUMENT, main};
 
 /// The parts of this bench; `wasm` selects all that need no `CORACLE_BENCH_PROGRAM`.
-pub const PARTS: [&str; 11] = [
-    "wasm-start",
-    "wasm-short",
+pub const PARTS: [&str; 6] = [
     "wasm-http",
     "wasm-pages",
     "wasm-ingress",
     "wasm-files",
     "wasm-hostile",
-    "wasm-shares",
-    "wasm-density",
-    "wasm-cpu",
     "wasm-from-zero",
 ];
+
+/// Sleeps forever, an hour at a time.
+pub(crate) const SLEEPS: &str = r#"(module
+  (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
+  (memory (export "memory") 1)
+  (func (export "_start")
+    (i32.store (i32.const 144) (i32.const 1))
+    (i64.store (i32.const 152) (i64.const 3600000000000))
+    (loop $again (drop (call $poll (i32.const 128) (i32.const 256) (i32.const 1) (i32.const 320))) (br $again))))"#;
 
 /// How long a part may take.
 const PART_MAX: Duration = Duration::from_mins(5);
@@ -51,22 +48,10 @@ pub async fn measure(
     wanted: impl Fn(&str) -> bool,
     target: &Path,
 ) -> anyhow::Result<()> {
-    if wanted("wasm-start") {
-        in_time("wasm-start", port::starts(report)).await?;
-    }
-    if wanted("wasm-short") {
-        in_time("wasm-short", async {
-            port::short(report).await?;
-            short::measure(report).await
-        })
-        .await?;
-    }
     if [
         "wasm-http",
         "wasm-ingress",
         "wasm-hostile",
-        "wasm-shares",
-        "wasm-density",
         "wasm-from-zero",
     ]
     .into_iter()
@@ -82,14 +67,8 @@ pub async fn measure(
         if wanted("wasm-hostile") {
             in_time("wasm-hostile", hostile::measure(report, &guests, target)).await?;
         }
-        if wanted("wasm-shares") {
-            in_time("wasm-shares", shares::measure(report, &guests)).await?;
-        }
         if wanted("wasm-from-zero") {
             in_time("wasm-from-zero", from_zero::measure(report, &guests)).await?;
-        }
-        if wanted("wasm-density") {
-            in_time("wasm-density", density::measure(report, &guests)).await?;
         }
     }
     if wanted("wasm-pages") {
@@ -98,9 +77,6 @@ pub async fn measure(
     }
     if wanted("wasm-files") {
         in_time("wasm-files", files::measure(report)).await?;
-    }
-    if wanted("wasm-cpu") {
-        in_time("wasm-cpu", cpu::limits(report)).await?;
     }
     Ok(())
 }
@@ -117,8 +93,6 @@ struct Guests {
     hello2: PathBuf,
     /// The guest for WASI 0.3: instances that answer many requests.
     hello3: PathBuf,
-    /// A service whose requests take long.
-    compute: PathBuf,
 }
 
 /// Builds the guests of a workspace and returns their directory. It needs Rust's wasm32-wasip2
@@ -155,7 +129,6 @@ fn build(target: &Path) -> anyhow::Result<Guests> {
     Ok(Guests {
         hello2: serving.join("hello2.wasm"),
         hello3: serving.join("hello3.wasm"),
-        compute: serving.join("compute.wasm"),
     })
 }
 

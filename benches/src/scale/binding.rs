@@ -11,9 +11,13 @@ use serde_json::{Value, json};
 
 use super::fleet::{TIMEOUT, cpu, until_quiet};
 use super::{GROUP_MAX, Size, progress};
-use crate::objects::{PODS, create_pods, get, pod, post, send, until_count};
-use crate::scheduling::{RESTED, SITE, make_node};
+use crate::objects::{PODS, create_pods, get, patch, pod, post, send, until_count};
 use crate::{Report, Target};
+
+/// The scheduler's longest backoff. After it, every pod is only waiting for a node.
+const RESTED: Duration = Duration::from_secs(11);
+/// A label with one value on all nodes without agents.
+const SITE: &str = "example.com/site";
 
 /// One pod's anti-affinity keeps the others off all nodes. Its deletion opens all nodes with a
 /// single write.
@@ -80,4 +84,19 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
         Target::None,
     );
     Ok(())
+}
+
+/// A Node without an agent, which stays Ready for its grace period.
+async fn make_node(cluster: &Cluster, number: usize) -> anyhow::Result<()> {
+    let name = format!("fake-{number}");
+    let room = json!({"cpu": "1000", "memory": "4Ti", "pods": "5000"});
+    let ready = json!({"type": "Ready", "status": "True", "reason": "KubeletReady"});
+    let node = json!({"kind": "Node", "apiVersion": "v1", "metadata": {"name": name, "labels": {SITE: "one"}}});
+    send(
+        cluster,
+        Request::new(Method::Post, "/api/v1/nodes", UserInfo::admin("admin")).json(node),
+    )
+    .await?;
+    let status = json!({"status": {"capacity": room, "allocatable": room, "conditions": [ready]}});
+    patch(cluster, format!("/api/v1/nodes/{name}/status"), &status).await
 }

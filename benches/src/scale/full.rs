@@ -9,17 +9,16 @@ use serde_json::{Value, json};
 
 use super::fleet::{Fleet, NAME, TIMEOUT, load, resident, until_quiet};
 use super::{Size, progress};
-use crate::client::{self, Reads, Version, Work};
-use crate::lists::TABLE;
+use crate::client::{self, Reads, Version};
 use crate::load::Measured;
-use crate::objects::{PODS, count, get, pod, post, send};
-use crate::scheduling::patch;
+use crate::objects::{PODS, count, get, patch, pod, post, send};
 use crate::{Report, Target};
 
 /// With Kubernetes' defaults, eviction takes 350 s. This is the shortest grace period that keeps
 /// the default heartbeat interval.
 const GRACE: Duration = Duration::from_secs(40);
 const TOLERATION: Duration = Duration::from_secs(5);
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 /// Two rounds of heartbeats.
 const IDLE: Duration = Duration::from_secs(20);
 const PROBES: usize = 200;
@@ -80,8 +79,7 @@ async fn answers(report: &mut Report, cluster: &Cluster, probes: usize) -> anyho
         path: format!("{PODS}/pod-00000"),
         accept: TABLE.to_owned(),
     };
-    let (times, _): (Vec<Duration>, usize) =
-        tokio::task::block_in_place(|| client::run(cluster, Work::Reads(reads)))?;
+    let (times, _) = tokio::task::block_in_place(|| client::run(cluster, reads))?;
     report.time(
         "  the request of `kubectl get pod X`, over TLS: 99 % within",
         p99(times),

@@ -14,11 +14,7 @@ impl Incoming<'_> {
         let user = &self.request.user;
         let claim = self.database()?;
         let request = decode(RunSql, bytes)?;
-        let results = self
-            .server
-            .api
-            .databases
-            .run(claim, user, request);
+        let results = self.server.api.databases.run(claim, user, request);
         Ok(reply(RunSql, &Box::pin(results).await?))
     }
 
@@ -26,11 +22,7 @@ impl Incoming<'_> {
         let user = &self.request.user;
         let claim = self.database()?;
         let request = decode(MigrateDatabase, bytes)?;
-        let applied = self
-            .server
-            .api
-            .databases
-            .migrate(claim, user, request);
+        let applied = self.server.api.databases.migrate(claim, user, request);
         Ok(reply(MigrateDatabase, &Box::pin(applied).await?))
     }
 
