@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_swarm::Side::All;
-use coracle_swarm::{Class, MemberId, TestCluster};
+use coracle_swarm::{Class, LinkSpeed, MemberId, NetworkConditions, TestCluster};
 
 use crate::{mins, secs};
 
@@ -29,7 +29,7 @@ fn moves_within(c: &mut TestCluster, from: MemberId, most: Duration) {
 }
 
 #[test]
-fn the_address_leaves_a_killed_cut_off_or_frozen_member_within_seven_seconds() {
+fn the_address_leaves_a_killed_cut_off_or_frozen_member_within_three_seconds() {
     let faults: [fn(&mut TestCluster, MemberId); 3] = [
         TestCluster::crash,
         |c, holder| c.cut(holder, All),
@@ -38,7 +38,7 @@ fn the_address_leaves_a_killed_cut_off_or_frozen_member_within_seven_seconds() {
     for fault in faults {
         with_each_holder(|c, holder| {
             fault(c, holder);
-            moves_within(c, holder, secs(7));
+            moves_within(c, holder, secs(3));
             c.heal();
             c.run_for(secs(5));
             assert_eq!(c.totals().of(Class::AddressLeases), 2);
@@ -94,14 +94,66 @@ fn an_outranked_holder_takes_the_address_back_if_no_successor_does() {
 }
 
 #[test]
-fn a_gap_of_three_seconds_does_not_move_the_address() {
+fn a_gap_of_a_second_does_not_move_the_address() {
     with_each_holder(|c, holder| {
         c.cut(holder, All);
-        c.run_for(secs(3));
+        c.run_for(secs(1));
         c.heal();
         c.run_for(secs(10));
         assert_eq!(c.address_holder(), Some(holder));
     });
+}
+
+#[test]
+fn a_holder_on_a_slow_link_takes_long_leases_and_then_keeps_the_address_without_writes() {
+    with_each_holder(|c, holder| {
+        c.set_link_speed(LinkSpeed::SLOWEST);
+        c.run_until_within(secs(2), |c| c.address_holder().is_none());
+        c.run_until_within(secs(2), |c| c.address_holder() == Some(holder));
+        c.run_for(secs(1));
+        let leases = c.totals().of(Class::AddressLeases);
+        let before = c.view().revision();
+        c.run_for(mins(1));
+        assert_eq!(c.view().revision(), before);
+        assert_eq!(c.totals().of(Class::AddressLeases), leases);
+        c.crash(holder);
+        moves_within(c, holder, secs(8));
+    });
+}
+
+#[test]
+fn a_holder_that_has_stalled_returns_to_short_leases_and_is_never_replaced_too_early() {
+    for later in [2, 10, 11, 12, 14, 15, 17].map(secs) {
+        with_each_holder(|c, holder| {
+            c.pause(holder, Duration::from_millis(1200));
+            c.run_for(later);
+            assert_eq!(c.address_holder(), Some(holder));
+            c.crash(holder);
+            let most = if later > secs(15) { secs(3) } else { secs(7) };
+            moves_within(c, holder, most);
+        });
+    }
+}
+
+#[test]
+fn a_connected_member_has_the_address_three_seconds_into_each_gap_of_a_poor_link() {
+    let mut c = TestCluster::members(3).seed(1).build();
+    c.share_address();
+    c.set_link_speed(LinkSpeed::WIRELESS);
+    c.set_network(NetworkConditions {
+        loss: 20,
+        ..NetworkConditions::default()
+    });
+    for gap in (3..=7).map(secs) {
+        for member in c.member_ids() {
+            c.run_for(secs(20));
+            c.cut(member, All);
+            c.run_for(secs(3));
+            assert!(c.address_holder().is_some_and(|it| it != member));
+            c.run_for(gap.saturating_sub(secs(3)));
+            c.heal();
+        }
+    }
 }
 
 #[test]

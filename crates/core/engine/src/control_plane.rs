@@ -740,6 +740,7 @@ impl ControlPlane {
             leader.resync(&self.view, now);
         }
         self.leader = Some(leader);
+        self.address.began_to_lead(now.mono);
         // A new leader has everything that was committed before its term.
         self.current = true;
     }

@@ -18,11 +18,12 @@ pub use crate::host_network::shared_address;
 pub mod shared_address {
     use std::io::{ErrorKind, Result};
     use std::net::Ipv4Addr;
+    use std::num::NonZeroU32;
     use std::time::Duration;
 
     use super::Assignment;
 
-    pub fn add(_: &Assignment, _: Duration) -> Result<()> {
+    pub fn add(_: &Assignment, _: NonZeroU32) -> Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
 

@@ -13,6 +13,9 @@
 //! 5. Clients of a port that the holder could not open reach nothing, or another program. So a
 //!    candidate with fewer closed ports marks the record as outranked, which ends its renewals, and
 //!    takes it once any lease has expired.
+//! 6. Clients wait for a dead holder's lease, so it is as short as Linux allows. That only works
+//!    while reads are prompt. A holder whose reads are slow says so in the record, and gets long
+//!    leases until they are prompt again.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -28,16 +31,21 @@ use crate::credentials::stored;
 
 /// The name of the record.
 const RECORD: &str = "address";
-/// The length of a lease. It outlasts an election.
-const LEASE: Duration = Duration::from_secs(3);
-/// How long the address may stay on an interface after its lease. Linux counts whole seconds.
-pub const REMOVAL_DELAY_MAX: Duration = Duration::from_secs(1);
-/// After this time without a renewal, the address is on no interface.
-const EXPIRY: Duration = LEASE.saturating_add(REMOVAL_DELAY_MAX);
-const RENEW_INTERVAL: Duration = Duration::from_millis(500);
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a holder may be silent or behind before the leader challenges it.
-const CHALLENGE_AFTER: Duration = Duration::from_secs(1);
+/// Linux counts the lifetime of an address in whole seconds, so a shorter lease is of no use.
+const LIFETIME_MIN: Duration = Duration::from_secs(1);
+/// How long the address may stay on an interface after its lease. Linux delays its timer by up to
+/// a quarter of a second to batch work, and the timer itself is imprecise.
+pub const REMOVAL_DELAY_MAX: Duration = Duration::from_millis(350);
+/// A read that ends within this time is prompt.
+const PROMPT_READ: Duration = Duration::from_millis(150);
+const SHORT_LEASE: Duration = LIFETIME_MIN.saturating_add(PROMPT_READ);
+const LONG_LEASE: Duration = LONG_EXPIRY.saturating_sub(REMOVAL_DELAY_MAX);
+/// After this time without a renewal, the address is on no interface, whichever lease it had.
+const LONG_EXPIRY: Duration = Duration::from_secs(4);
+/// How long a holder keeps taking long leases after a short one would have run out.
+const SLOW_FOR: Duration = Duration::from_secs(10);
+/// How often the holder renews its lease, and the others look at the record.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a member waits before it repeats a write that has had no effect.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How long the numbers of closed ports must have stood before they move the address. A port that
@@ -59,18 +67,35 @@ pub struct AddressLease {
 #[serde(rename_all = "camelCase")]
 struct Holder {
     member: MemberId,
-    /// Changes whenever the member restarts or withdraws. Its write that frees the record may still
-    /// be on its way then, so the old record must not give it another lease.
+    /// Changes whenever the member restarts, withdraws or changes the length of its leases. An
+    /// earlier write may still be on its way then, so the old record must not give it another lease.
     candidacy: u32,
     is_challenged: bool,
     /// How many ports of Services and Ingresses the member has failed to open.
     closed_ports: u32,
     is_outranked: bool,
+    /// Whether all long leases of the member have expired, and it takes no new ones.
+    #[serde(default)]
+    is_prompt: bool,
 }
 
 impl Holder {
     fn of(view: &View) -> Option<Self> {
         stored::read(view, RECORD).ok().flatten()
+    }
+
+    /// After this time without a renewal, the address is not on the member's interface.
+    fn expiry(self) -> Duration {
+        if self.is_prompt {
+            SHORT_LEASE + REMOVAL_DELAY_MAX
+        } else {
+            LONG_EXPIRY
+        }
+    }
+
+    /// How long the member may be silent or behind before the leader challenges it.
+    fn silence_max(self) -> Duration {
+        self.expiry() / 4
     }
 }
 
@@ -115,7 +140,10 @@ pub(crate) struct SharedAddress {
     record_seen: Instant,
     lease: Option<AddressLease>,
     read: Read,
-    next_read: Instant,
+    /// When a prompt read last ended, or this member last had no lease to renew.
+    last_prompt: Instant,
+    /// Until this time, a read gives a long lease.
+    slow_until: Instant,
     next_write: Instant,
     next_check: Instant,
     /// When this member, as the leader, last found the holder up to date.
@@ -134,6 +162,7 @@ impl SharedAddress {
                 is_challenged: false,
                 closed_ports: 0,
                 is_outranked: false,
+                is_prompt: false,
             },
             is_candidate: false,
             own_changed: now,
@@ -145,7 +174,9 @@ impl SharedAddress {
             record_seen: now,
             lease: None,
             read: Read::Idle,
-            next_read: now,
+            last_prompt: now,
+            // A killed process of this member may have had a long lease.
+            slow_until: now,
             next_write: now,
             next_check: now,
             holder_seen: now,
@@ -194,8 +225,12 @@ impl SharedAddress {
             return;
         };
         self.follow(now, view);
-        if self.holder == Some(self.own) {
-            let until = began + LEASE;
+        if now <= began + PROMPT_READ {
+            self.last_prompt = now;
+        }
+        let is_slow = now < self.slow_until;
+        let until = began + if is_slow { LONG_LEASE } else { SHORT_LEASE };
+        if self.holder == Some(self.own) && until >= now + LIFETIME_MIN {
             self.lease = self.address.map(|address| AddressLease { address, until });
         }
     }
@@ -208,6 +243,7 @@ impl SharedAddress {
         status: impl FnOnce() -> Status,
     ) -> Option<Action> {
         self.follow(now, view);
+        self.choose_lease_length(now);
         self.lease
             .take_if(|lease| lease.until <= now || Some(lease.address) != self.address);
         if now < self.next_wakeup()? {
@@ -236,7 +272,7 @@ impl SharedAddress {
             own_or_free if self.is_candidate && self.yields(now) => own_or_free,
             _ if self.is_candidate => Some(self.own),
             // A killed process of this member may have left the address on the interface.
-            own if now < self.started + EXPIRY => own,
+            own if now < self.started + LONG_EXPIRY => own,
             _ => None,
         };
         if wanted == self.holder || now < self.next_write {
@@ -271,12 +307,30 @@ impl SharedAddress {
         }
     }
 
+    /// Makes the leader look at the holder now, because the previous leader may have been it.
+    pub(crate) fn began_to_lead(&mut self, now: Instant) {
+        self.next_check = now;
+    }
+
+    fn choose_lease_length(&mut self, now: Instant) {
+        let is_named = self.holder.is_some_and(|it| it.member == self.own.member);
+        if !is_named || !self.is_candidate {
+            self.last_prompt = now;
+        } else if now >= self.last_prompt + LIFETIME_MIN {
+            self.slow_until = now + SLOW_FOR;
+        }
+        let is_prompt = now >= self.slow_until + LONG_EXPIRY;
+        if self.own.is_prompt != is_prompt {
+            self.own.is_prompt = is_prompt;
+            self.own.candidacy = self.own.candidacy.wrapping_add(1);
+        }
+    }
+
     fn renew(&mut self, now: Instant) -> Option<Action> {
-        if self.read != Read::Idle || now < self.next_read {
+        if self.read != Read::Idle {
             return None;
         }
         self.read = Read::Began(now);
-        self.next_read = now + RENEW_INTERVAL;
         Some(Action::Read)
     }
 
@@ -294,7 +348,7 @@ impl SharedAddress {
     fn displace(&self, now: Instant, holder: Holder) -> Holder {
         // No read has granted a lease since the mark was committed, which was before this member
         // saw it.
-        if holder.is_outranked && now >= self.record_seen + EXPIRY {
+        if holder.is_outranked && now >= self.record_seen + holder.expiry() {
             return self.own;
         }
         Holder {
@@ -307,7 +361,7 @@ impl SharedAddress {
     fn yields(&self, now: Instant) -> bool {
         let available = match self.holder {
             None => self.record_seen,
-            Some(holder) if holder.is_outranked => self.record_seen + EXPIRY,
+            Some(holder) if holder.is_outranked => self.record_seen + holder.expiry(),
             Some(_) => return false,
         };
         self.own.closed_ports > 0 && now < available + YIELD_FOR
@@ -321,10 +375,15 @@ impl SharedAddress {
         if peer.is_some_and(|peer| peer.active && peer.matched >= expected) {
             self.holder_seen = now;
         }
-        let is_lost = now >= self.holder_seen + CHALLENGE_AFTER;
+        let is_lost = now >= self.holder_seen + holder.silence_max();
         if holder.is_challenged {
+            let expired = self.record_seen + holder.expiry();
+            if now < expired {
+                self.next_check = self.next_check.min(expired);
+                return Some(holder);
+            }
             // A holder that is back needs a few more round trips to remove the challenge.
-            return (!is_lost || now < self.record_seen + EXPIRY).then_some(holder);
+            return (!is_lost).then_some(holder);
         }
         Some(Holder {
             is_challenged: is_lost,

@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use coracle_api::cluster::settings::SETTINGS;
@@ -22,11 +23,9 @@ const FIRST_PROBE: Duration = Duration::from_millis(1500);
 /// The same before each takeover, while clients wait.
 const TAKEOVER_PROBE: Duration = Duration::from_millis(120);
 /// Broadcasts get lost, so a holder announces the address at this many renewals in a row.
-const ANNOUNCEMENTS: u32 = 4;
+const ANNOUNCEMENTS: u32 = 8;
 /// It does so again after this many renewals.
-const ANNOUNCEMENT_PERIOD: u32 = 60;
-/// The shortest lifetime that the kernel accepts.
-const LIFETIME_MIN: Duration = Duration::from_secs(1);
+const ANNOUNCEMENT_PERIOD: u32 = 150;
 /// How long a stopping holder waits for its open connections. New clients wait meanwhile.
 const DRAIN_WAIT: Duration = Duration::from_millis(1500);
 const DRAIN_POLL: Duration = Duration::from_millis(50);
@@ -141,6 +140,8 @@ impl Lan {
         control_loop.send(Input::CanHoldAddress(true)).await;
         let ended = tokio::select! {
             ended = self.follow_leases(&assignment) => ended,
+            ended = self.until_reassigned(&assignment) => ended,
+            () = self.drain_when_leaving(address) => Ok(()),
             never = self.report_closed_ports(closed) => match never {},
         };
         control_loop.send(Input::CanHoldAddress(false)).await;
@@ -178,38 +179,48 @@ impl Lan {
         u32::try_from(services + ingress).unwrap_or(u32::MAX)
     }
 
+    /// Waits until the setting or the machine's networks have changed.
+    async fn until_reassigned(&self, assignment: &Assignment) -> Result<(), Obstacle> {
+        let address = assignment.address;
+        while self.shared_address() == Some(address) && self.assignment_of(address)? == *assignment
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Has the address whenever this member has a lease, until the control loop ends.
     async fn follow_leases(&self, assignment: &Assignment) -> Result<(), Obstacle> {
         let address = assignment.address;
         let mut leases = self.replica.address_leases();
         let mut held: Option<Held<'_>> = None;
-        while self.shared_address() == Some(address) && self.assignment_of(address)? == *assignment
-        {
-            if held.is_none() {
-                let has_lease = leases.borrow_and_update().is_some();
-                if has_lease {
-                    probe(assignment, TAKEOVER_PROBE).await?;
-                    held = Some(Held {
-                        lan: self,
-                        assignment,
-                        renewals: 0,
-                    });
-                }
+        loop {
+            let has_lease = leases.borrow_and_update().is_some();
+            if has_lease && held.is_none() {
+                probe(assignment, TAKEOVER_PROBE).await?;
+                held = Some(Held {
+                    lan: self,
+                    assignment,
+                    renewals: 0,
+                });
             }
             let lease = leases.borrow().filter(|lease| lease.address == address);
             match (lease, &mut held) {
                 (Some(lease), Some(held)) => held.renew(lease.until)?,
                 _ => held = None,
             }
-            tokio::select! {
-                () = sleep(POLL_INTERVAL) => {}
-                Ok(()) = leases.changed() => {}
-                () = self.leaving.cancelled() => break,
+            if leases.changed().await.is_err() {
+                return Ok(());
             }
         }
-        if held.is_some() && self.leaving.is_cancelled() {
+    }
+
+    async fn drain_when_leaving(&self, address: Ipv4Addr) {
+        self.leaving.cancelled().await;
+        let is_serving = *self.exposure.holding.borrow() == Holding::Serving;
+        if is_serving {
             let _ = timeout(DRAIN_WAIT, self.drain(address)).await;
         }
-        Ok(())
     }
 
     /// Waits until the address has no clients. A TCP connection cannot move to another machine.
@@ -246,10 +257,11 @@ struct Held<'a> {
 impl Held<'_> {
     fn renew(&mut self, until: coracle_base::Instant) -> io::Result<()> {
         let lifetime = until.saturating_since(self.lan.replica.now().mono);
-        if lifetime < LIFETIME_MIN {
+        let seconds = u32::try_from(lifetime.as_secs()).ok();
+        let Some(seconds) = seconds.and_then(NonZeroU32::new) else {
             return Ok(());
-        }
-        shared_address::add(self.assignment, lifetime)?;
+        };
+        shared_address::add(self.assignment, seconds)?;
         if self.renewals == 0 {
             tracing::info!(address = %self.assignment.address, "this member holds the shared address");
             self.lan.exposure.holding.send_replace(Holding::Serving);

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::Ipv4Addr;
+use std::num::NonZeroU32;
 use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
@@ -32,9 +33,9 @@ const ARP_REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
 const SENDER: std::ops::Range<usize> = 28..32;
 const PROBES: u32 = 3;
 
-/// Adds the address, or renews it. The kernel removes it after `lifetime`, rounded to seconds.
-pub fn add(assignment: &Assignment, lifetime: Duration) -> io::Result<()> {
-    let seconds = lifetime.as_secs_f32().round() as u32;
+/// Adds the address, or renews it. The kernel removes it after this many seconds.
+pub fn add(assignment: &Assignment, seconds: NonZeroU32) -> io::Result<()> {
+    let seconds = seconds.get();
     // The preferred and the valid lifetime, and two timestamps that only the kernel sets.
     let times = [seconds, seconds, 0, 0].map(u32::to_ne_bytes);
     let times = attribute(IFA_CACHEINFO, times.as_flattened());
