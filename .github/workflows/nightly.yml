@@ -16,7 +16,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - id: list
-        run: echo "names=$(.ci/nightly --list | jq -cR 'split(" ")')" >>"$GITHUB_OUTPUT"
+        run: echo "names=$(.ci/nightly --list | jq -cnR '[inputs | split(":")[0]]')" >>"$GITHUB_OUTPUT"
 
   # All stages together exceed a job's six hours and its disk.
   stage:
