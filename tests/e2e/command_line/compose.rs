@@ -44,15 +44,10 @@ fn write_project(user: &User, services: &[&str]) {
 
 /// Returns a service that publishes [`SERVER`] on a free port, and that port's address.
 fn published_server(cluster: &Cluster) -> (String, String) {
-    let address = TcpListener::bind((cluster.ip(), 0))
-        .unwrap()
-        .local_addr()
-        .unwrap();
-    let service = format!(
-        "web: {{{SERVER}, ports: ['127.0.0.1:{}:3000']}}",
-        address.port()
-    );
-    (service, address.to_string())
+    /// It is below the ephemeral ports, which the kernel may give to another program at any time.
+    const PORT: u16 = 20_080;
+    let service = format!("web: {{{SERVER}, ports: ['127.0.0.1:{PORT}:3000']}}");
+    (service, format!("{}:{PORT}", cluster.ip()))
 }
 
 #[track_caller]

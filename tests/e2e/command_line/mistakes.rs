@@ -143,7 +143,8 @@ fn run_fails_until_its_host_is_served() {
     const RUN: &str = "run coracle.dev/examples/web:v1 --port 3000 --host h.localhost
         -e DB_HOST=db -e DB_USER=express -e DB_PASSWORD=correct-horse";
     let mut cluster = Cluster::not_started();
-    let taken = TcpListener::bind((cluster.ip(), 0)).unwrap();
+    // The kernel may give an ephemeral port to another program as soon as it is free.
+    let taken = TcpListener::bind((cluster.ip(), 20_080)).unwrap();
     let address = taken.local_addr().unwrap();
     let listen = format!("{}:0", cluster.ip());
     cluster.start(&["--listen", &listen, "--ingress-http", &address.to_string()]);
@@ -156,9 +157,7 @@ fn run_fails_until_its_host_is_served() {
     let status = coracle(&cluster, "status").needs_attention("Failing");
     assert_has(&status, "ingress/web: This member cannot listen");
 
-    // Any change makes the controller try again.
     drop(taken);
-    cluster.annotate("ingress/web", "example.com/attempt", "2");
     let url = format!("http://h.localhost:{}", address.port());
     assert_has(&coracle(&cluster, RUN).ok(), &url);
     let status = coracle(&cluster, "status").reported();
@@ -304,8 +303,13 @@ fn members_with_one_address_fail_only_if_none_has_the_port() {
     until_wait_fails(&first, NODE_PORT_SERVICE, "another program has that port");
 
     drop(taken);
-    assert_wait_succeeds(&first, NODE_PORT_SERVICE);
-    assert_wait_succeeds(&second, NODE_PORT_SERVICE);
+    // One member gets the port, and the other must learn of that before it changes its condition.
+    for member in [&first, &second] {
+        eventually("a wait succeeds", || {
+            let (code, text) = apply_and_wait(member, NODE_PORT_SERVICE);
+            (code == Some(0)).then_some(()).ok_or(text)
+        });
+    }
 }
 
 fn run_passes_over_the_node_ports_of_other_programs() {

@@ -69,14 +69,20 @@ pub fn ports_of(view: &View, listeners: &Listeners, key: &ObjectKey) -> Ports {
 fn of_service(view: &View, listeners: &Listeners, service: &Object) -> Option<Ports> {
     let value = service.fields(STATUS);
     let conditions = || Service(&value).status().conditions();
+    let tried = listeners.services.as_ref();
+    let is_open_here = tried.is_some_and(|tried| !tried.closed.contains_key(service.key()));
     let reported = conditions().find_map(|condition| {
         let node = node_of_condition(condition.r#type())?;
+        // This member has opened the port, and is about to withdraw its condition.
+        if is_open_here && node == listeners.node {
+            return None;
+        }
         // A member that is down cannot withdraw its condition. One without a Node has no state.
         let is_down = status_of(view, node).is_some_and(|it| !Node(&it).is_ready());
         Ports::on_node(node, condition).filter(|_| !is_down)
     });
     reported.or_else(|| {
-        let tried = listeners.services.as_ref()?;
+        let tried = tried?;
         let own = conditions().of_type(&service_condition(&listeners.node));
         match tried.closed.get(service.key()).and_then(|all| all.first()) {
             Some(port) if !is_left_to_a_neighbor(own) => Some(Ports::on_this_member(port)),
@@ -110,7 +116,9 @@ fn of_ingress(view: &View, listeners: &Listeners, ingress: &Arc<Object>) -> Opti
     // A worker serves no Ingresses, and may write anything into its status.
     let may_serve =
         |node: &Object| !is_fake(node) && !node.metadata().labels.contains_key(WORKER_ROLE);
-    let mut nodes = view.list(&NODES, None).filter(|node| may_serve(node));
+    let is_judged = |node: &Object| listeners.ingress.is_some() && *node.key().name == listeners.node;
+    let nodes = view.list(&NODES, None);
+    let mut nodes = nodes.filter(|node| may_serve(node) && !is_judged(node));
     nodes.find_map(|object| {
         let status = object.fields(STATUS);
         let node = Node(&status);

@@ -112,7 +112,7 @@ impl Workload<'_> {
         self.object("v1", "Service", spec)
     }
 
-    fn ingress(&self, host: &str) -> Value {
+    pub(super) fn ingress(&self, host: &str) -> Value {
         let service = json!({"name": self.name, "port": {"number": self.port}});
         let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": service}});
         let spec = json!({"rules": [{"host": host, "http": {"paths": [path]}}]});

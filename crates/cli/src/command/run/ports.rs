@@ -1,4 +1,4 @@
-//! The node port of a program's Service.
+//! The node port of a program's Service, and the port of its Ingress.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
 use coracle_api::typed::Service;
 use http::{Method, StatusCode};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::workload::Workload;
 use crate::command::object::Object;
@@ -52,21 +52,26 @@ impl Workload<'_> {
         Ok(())
     }
 
-    /// Waits for the node port to open, and returns the report if it does not. Applying the Service
-    /// again changes nothing.
+    /// Waits for the node port to open, and returns the report if it does not.
     pub(super) async fn closed_port(&self, connection: &Connection) -> Result<Option<String>> {
         if !self.has_node_port() {
             return Ok(None);
         }
-        let service = Manifest::from_objects([self.service()])?;
-        let options = ApplyOptions::new().force(true).wait(WAIT);
-        let report = manifest::request(connection, Verb::Apply, &service, &options).await?;
-        if report.code == 200 {
-            return Ok(None);
-        }
-        let lines: Vec<String> = report.lines().collect();
-        Ok(Some(lines.join("\n")))
+        until_open(connection, self.service()).await
     }
+}
+
+/// Waits for the ports of a deployed Service or Ingress, and returns the report if one stays closed.
+/// Applying the object again changes nothing.
+pub(super) async fn until_open(connection: &Connection, object: Value) -> Result<Option<String>> {
+    let objects = Manifest::from_objects([object])?;
+    let options = ApplyOptions::new().force(true).wait(WAIT);
+    let report = manifest::request(connection, Verb::Apply, &objects, &options).await?;
+    if report.code == 200 {
+        return Ok(None);
+    }
+    let lines: Vec<String> = report.lines().collect();
+    Ok(Some(lines.join("\n")))
 }
 
 /// Gives a Service another node port. Returns `false` if that is allocated or out of range.

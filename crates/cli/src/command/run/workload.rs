@@ -14,6 +14,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::images::{self, Program};
+use super::ports::until_open;
 use super::volumes::{ClaimMount, ImageVolumes};
 use crate::args::WorkloadOptions;
 use crate::command::object::{Object, collection};
@@ -411,9 +412,15 @@ impl<'a> Workload<'a> {
 
     /// Prints the URL for `--host`. If it would not respond, prints why and returns `false`.
     pub(crate) async fn report_ingress(&self, connection: &Connection) -> Result<bool> {
-        if self.options.host.is_none() || self.replicas(&self.existing(connection).await?) == 0 {
+        let Some(host) = &self.options.host else {
+            return Ok(true);
+        };
+        if self.replicas(&self.existing(connection).await?) == 0 {
             return Ok(true);
         }
+        // The port may have been freed since the member last tried it. If it stays closed, the
+        // explanation below says more than the report.
+        until_open(connection, self.ingress(host)).await?;
         let mut patience = Patience::new(print_line);
         let ingress = Object::new("Ingress", self.namespace, &self.name)?;
         let mut watch = connection.watch(&list_of_one(ingress.path()));
