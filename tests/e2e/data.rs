@@ -5,6 +5,7 @@ pub(crate) mod busy_backups;
 pub(crate) mod directories;
 #[cfg(target_os = "linux")]
 pub(crate) mod fuse;
+pub(crate) mod interrupted_restores;
 pub(crate) mod kept_files;
 pub(crate) mod key_values;
 pub(crate) mod replicated_backups;
@@ -19,6 +20,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     directories::TESTS,
     #[cfg(target_os = "linux")]
     fuse::TESTS,
+    interrupted_restores::TESTS,
     kept_files::TESTS,
     key_values::TESTS,
     replicated_backups::TESTS,

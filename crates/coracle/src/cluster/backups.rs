@@ -106,8 +106,9 @@ impl Cluster {
     /// - If something cannot be restored, such as a claim whose files the backup lacks, it restores
     ///   the rest and fails with [`ErrorKind::Failed`].
     ///
-    /// After an error, or if the future is dropped, call it again with [`Existing::Keep`]. If you
-    /// passed [`Existing::Replace`], pass that again, because Deployments may be scaled to zero.
+    /// After an error, or if the future is dropped, call it again, with [`Existing::Keep`] in the
+    /// place of [`Existing::Refuse`]. Until then, [`Self::status`] reports each claim and workload
+    /// that is half replaced.
     pub async fn restore_namespace(
         &self,
         file: &Path,

@@ -18,6 +18,9 @@ pub const EXIT_CODE: &str = "coracle.dev/exit-code";
 pub const PLUGIN_GRANTS: &str = "coracle.dev/plugin-grants";
 /// The pod annotation that marks an initialized component, so that no update skips that step.
 pub const PLUGIN_INITIALIZED: &str = "coracle.dev/plugin-initialized";
+/// The annotation of a workload that the restore of a namespace has stopped, and of a claim whose
+/// files it has yet to replace. Its value is the time of the backup.
+pub const UNFINISHED_RESTORE: &str = "coracle.dev/unfinished-restore";
 
 /// Returns the pod annotations that grant or deny access. They cannot change after the pod is
 /// created.

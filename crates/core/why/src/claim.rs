@@ -2,7 +2,7 @@
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
 use coracle_api::typed::{Event, Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
-use coracle_api::{Object, storage};
+use coracle_api::{Fields, Object, storage};
 
 use crate::finding::Finding;
 use crate::value::{HasMessage, pluralize, scope, shell_safe, target, title};
@@ -33,6 +33,7 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
     }
     database_in_use(view, claim).or_else(|| Finding::of_finalizers(claim.json())).unwrap_or_else(|| match claim.status().phase() {
         "Bound" => on_lost_node(view, claim)
+            .or_else(|| Finding::of_unfinished_restore(claim.json()))
             .or_else(|| unfinished_restore(view, claim))
             .or_else(|| failed_directory(view, claim))
             .or_else(|| copies::find(view, claim))
@@ -104,7 +105,9 @@ fn cancel_command(claim: PersistentVolumeClaim<'_>) -> String {
 /// Returns whether a claim is being deleted, has lost its files, or waits for a restore. Its pods
 /// may look healthy in each case, or there may be none.
 pub(crate) fn needs_attention(view: &AuthorizedView<'_>, claim: &Object) -> bool {
-    if claim.is_terminating() {
+    let head = claim.fields(Fields::Only(&[("metadata", Fields::All)]));
+    let mark = PersistentVolumeClaim(&head).metadata().unfinished_restore();
+    if claim.is_terminating() || mark.is_some() {
         return true;
     }
     let volume = claim.attribute(storage::attribute::VOLUME);

@@ -230,7 +230,7 @@ pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation
 }
 
 pub(crate) fn find(view: &AuthorizedView<'_>, object: &Value) -> Finding {
-    let held = Finding::of_finalizers(object);
+    let held = Finding::of_finalizers(object).or_else(|| Finding::of_unfinished_restore(object));
     match (AnyObject(object).kind(), held) {
         // These two kinds can explain a pending deletion better than their finalizers do.
         ("Pod", _) => pod::find(view, Pod(object)),

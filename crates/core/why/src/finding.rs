@@ -1,9 +1,10 @@
 //! The result of one rule: a cause, and where its evidence is.
 
+use coracle_api::annotations::UNFINISHED_RESTORE;
 use coracle_api::typed::AnyObject;
 use serde_json::Value;
 
-use crate::value::{line, target};
+use crate::value::{line, shell_safe, target, title};
 use crate::{Advice, Log, Verdict};
 
 #[derive(Debug)]
@@ -90,6 +91,26 @@ impl Finding {
             )
             .with_relevance(Relevance::Terminating)
         })
+    }
+
+    /// Explains a workload or a claim that the restore of its namespace has left half replaced. The
+    /// restore may be a client's, so the cluster cannot know whether it is still running.
+    pub(crate) fn of_unfinished_restore(object: &Value) -> Option<Self> {
+        let metadata = AnyObject(object).metadata();
+        let saved_at = metadata.unfinished_restore()?;
+        let namespace = shell_safe(metadata.namespace());
+        let repeat = format!("coracle snapshot restore FILE -n {namespace} --existing replace");
+        // The cause has the command too, because a summary shows nothing else.
+        let finding = Self::failing(format!(
+            "The restore of {} has not finished; if it was interrupted, run `{repeat}`.",
+            title(object)
+        ))
+        .run(format!("Repeat it with the backup of {saved_at}."), repeat)
+        .run(
+            "To give up the restore and leave the object as it is now, remove its mark.",
+            format!("kubectl annotate {} {UNFINISHED_RESTORE}-", target(object)),
+        );
+        Some(finding)
     }
 
     pub(crate) fn detail(mut self, sentence: impl AsRef<str>) -> Self {

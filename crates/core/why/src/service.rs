@@ -99,7 +99,7 @@ fn with_completed_pods(service: Service<'_>) -> Finding {
 }
 
 /// Explains a Service without pods. Its selector is wrong, unless it matches a Deployment that has
-/// scaled to zero.
+/// scaled to zero, or that a restore has stopped.
 fn without_pods(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
     let selector = service.spec().selector();
     let is_selected = |deployment: &Value| {
@@ -117,9 +117,11 @@ fn without_pods(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
             .iter()
             .map(|deployment| to_json(deployment))
             .filter(is_selected);
-        if let Some(finding) =
-            fitting.find_map(|deployment| workload::scaled_to_zero(Workload(&deployment)))
-        {
+        let explain = |deployment: Value| {
+            Finding::of_unfinished_restore(&deployment)
+                .or_else(|| workload::scaled_to_zero(Workload(&deployment)))
+        };
+        if let Some(finding) = fitting.find_map(explain) {
             return finding;
         }
     }

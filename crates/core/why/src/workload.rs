@@ -51,11 +51,13 @@ fn is_complete(workload: Workload<'_>, [desired, present, available, updated]: [
 }
 
 /// Returns whether a workload of this kind has finished rolling out: its controller has observed
-/// the latest change, and it has exactly the desired number of pods, all available.
+/// the latest change, and it has exactly the desired number of pods, all available. The form that
+/// it has during a restore does not count.
 pub fn is_rolled_out(kind: &str, object: &Value) -> bool {
     let workload = Workload(object);
     workload.status().observed_generation() >= workload.metadata().generation()
         && is_complete(workload, counts(kind, workload))
+        && workload.metadata().unfinished_restore().is_none()
 }
 
 /// Explains a Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet.

@@ -9,6 +9,7 @@ use super::{
     ObjectMeta, PersistentVolumeClaim, Pod, PodSpec, PodStatus, Service, ServicePort,
 };
 use crate::LabelSelector;
+use crate::annotations::UNFINISHED_RESTORE;
 use crate::annotations::compose::ALL_PORTS;
 use crate::workload::pod;
 use crate::workload::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
@@ -42,6 +43,14 @@ impl<'a> AnyObject<'a> {
     /// The field `status.conditions`.
     pub fn conditions(self) -> List<'a, Condition<'a>> {
         FromJson::from_json(&self.0["status"]["conditions"])
+    }
+}
+
+impl<'a> ObjectMeta<'a> {
+    /// Returns the time of the backup if a restore has begun to replace the object or its files,
+    /// and has not finished.
+    pub fn unfinished_restore(self) -> Option<&'a str> {
+        self.annotations().get(UNFINISHED_RESTORE)
     }
 }
 

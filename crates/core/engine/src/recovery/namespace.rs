@@ -8,7 +8,7 @@ pub mod objects;
 use std::collections::BTreeSet;
 
 use coracle_api::Resource;
-use coracle_api::typed::PersistentVolume;
+use coracle_api::typed::{AnyObject, PersistentVolume};
 use coracle_base::OrderBy as _;
 use coracle_runtime::canonical_image_name;
 use serde_json::Value;
@@ -22,8 +22,8 @@ pub enum Existing {
     /// The restore fails before it has written anything, and names what differs.
     #[default]
     Refuse,
-    /// It stays as it is, and only what is missing is restored. This also continues a restore that
-    /// was interrupted, unless that one was replacing things.
+    /// It stays as it is, and only what is missing is restored. The restore fails before it has
+    /// written anything if an interrupted one has left claims or workloads half replaced.
     Keep,
     /// The backup's version replaces it. That includes the files of claims.
     Replace,
@@ -92,6 +92,9 @@ pub struct Plan {
     pub conflicts: BTreeSet<String>,
     /// Whether the conflicts include images or the files of claims.
     pub files_differ: bool,
+    /// What an earlier restore has left half replaced, and this one would not finish. Nothing may be
+    /// written unless it is empty: the claims could be from different times, or a workload stopped.
+    pub unfinished: BTreeSet<String>,
     /// What is needed, but not in the backup.
     pub missing: BTreeSet<String>,
     /// The Jobs and pods that are not started again.
@@ -117,6 +120,8 @@ pub struct ClaimStep {
     pub saved: SavedClaim,
     /// Today's volume, or null.
     pub volume: Value,
+    /// Whether the claim has files today.
+    pub replaces_files: bool,
 }
 
 impl Plan {
@@ -136,7 +141,7 @@ impl Plan {
 
     /// Returns the writes that keep the present version of the workloads away from the restored files,
     /// because that version is often what has damaged them. They come before any files are replaced.
-    pub fn holds(&self) -> Vec<ObjectStep> {
+    pub fn holds(&self, saved_at: &str) -> Vec<ObjectStep> {
         if self.claims.is_empty() {
             return Vec::new();
         }
@@ -145,7 +150,8 @@ impl Plan {
             .iter()
             .filter(|it| it.action == Action::Replace);
         let hold = |step: &ObjectStep| {
-            let desired = objects::held(&step.saved.resource.group_resource, &step.desired)?;
+            let resource = &step.saved.resource.group_resource;
+            let desired = objects::held(resource, &step.desired, saved_at)?;
             Some(ObjectStep {
                 saved: step.saved.clone(),
                 desired,
@@ -161,12 +167,20 @@ impl Plan {
         self.existing == Existing::Replace
     }
 
+    fn record_if_unfinished(&mut self, saved: &SavedObject, present: Option<&Value>) {
+        let mark = present.and_then(|it| AnyObject(it).metadata().unfinished_restore());
+        if mark.is_some() && self.existing != Existing::Replace {
+            self.unfinished.insert(title(saved));
+        }
+    }
+
     /// Adds any object but a claim. `present` is the object that has its name today.
     pub fn add_object(&mut self, saved: &SavedObject, present: Option<&Value>) {
         if objects::has_finished(saved) {
             self.finished.push(title(saved));
             return;
         }
+        self.record_if_unfinished(saved, present);
         let resource = &saved.resource;
         let desired = objects::desired(resource, &saved.value);
         let action = match present {
@@ -190,6 +204,7 @@ impl Plan {
         present: Option<&Value>,
         volume: Option<Value>,
     ) {
+        self.record_if_unfinished(&saved.object, present);
         let claim = title(&saved.object);
         if present.is_none() {
             self.objects.push(ObjectStep {
@@ -216,6 +231,7 @@ impl Plan {
                 self.claims.push(ClaimStep {
                     saved: saved.clone(),
                     volume: volume.unwrap_or_default(),
+                    replaces_files: has_files,
                 });
                 return;
             }

@@ -2,12 +2,14 @@
 //! write.
 //!
 //! The restore compares the backup with the cluster before it writes, and creates workloads only once
-//! their data is back. An interrupted restore continues when it is run again.
+//! their data is back. An interrupted restore continues when it is run again. Until then, the claims
+//! and workloads that it has left half replaced have the annotation [`UNFINISHED_RESTORE`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::time::Duration;
 
+use coracle_api::annotations::UNFINISHED_RESTORE;
 use coracle_api::json::{items, text};
 use coracle_api::resources::{NAMESPACES, SERVICE_ACCOUNTS};
 use coracle_api::typed::{AnyObject, Node, ObjectList, PersistentVolumeClaim};
@@ -66,7 +68,8 @@ impl<'a> NamespaceRestore<'a> {
     ///
     /// # Errors
     ///
-    /// Fails with the status code 409 if there are conflicts and `existing` refuses them.
+    /// Fails with the status code 409 if there are conflicts and `existing` refuses them. Also fails
+    /// if an earlier restore has left something half replaced, and `existing` would not finish it.
     pub fn prepare(
         client: &'a dyn Client,
         backup: BackupFile,
@@ -87,6 +90,12 @@ impl<'a> NamespaceRestore<'a> {
             target.until_deletion_ends(&saved.namespace).await?;
             let mut plan = Plan::new(existing);
             target.compare_objects(&saved, &mut plan).await?;
+            if !plan.unfinished.is_empty() {
+                return Err(failed(format!(
+                    "nothing was restored, because an earlier restore has not finished replacing these; repeat it with `--existing replace`:{}",
+                    list(&plan.unfinished)
+                )));
+            }
             let values = target.compare_values(&saved, &mut plan).await?;
             target.compare_images(&saved, &mut plan).await?;
             if existing == Existing::Refuse && !plan.conflicts.is_empty() {
@@ -136,11 +145,15 @@ impl<'a> NamespaceRestore<'a> {
             let first_workload = steps.partition_point(|step| step.stage < Stage::Workloads);
             let (early, late) = steps.split_at(first_workload);
 
+            let saved_at = coracle_why::time::rfc3339(saved.saved_at);
             let data = async {
+                for step in plan.claims.iter().filter(|step| step.replaces_files) {
+                    target.mark_claim(step, Some(&saved_at)).await?;
+                }
                 for step in early {
                     target.write(step).await?;
                 }
-                for step in plan.holds() {
+                for step in plan.holds(&saved_at) {
                     target.write(&step).await?;
                 }
                 for index in &values {
@@ -499,7 +512,15 @@ impl Target<'_> {
         };
         claim.import(import).await?;
         // A claim that was bound at once, such as a database, still has the annotation.
-        claim.clear_restore_pending().await
+        claim.clear_restore_pending().await?;
+        self.mark_claim(step, None).await
+    }
+
+    /// Marks a claim with the time of the backup whose files it has yet to get, or removes the mark.
+    async fn mark_claim(self, step: &ClaimStep, saved_at: Option<&str>) -> ClusterResult<()> {
+        let patch = json!({"metadata": {"annotations": {UNFINISHED_RESTORE: saved_at}}});
+        let path = self.path(&step.saved.object);
+        self.client.patch(&path, &patch).await
     }
 
     /// Prefers the node of the claim's present volume, then the one that it had, then an untainted

@@ -1,6 +1,7 @@
 //! The rules for restoring a namespace's objects: which ones, in which order, and without which
 //! fields. They mostly follow Velero's.
 
+use coracle_api::annotations::UNFINISHED_RESTORE;
 use coracle_api::json::{items, text};
 use coracle_api::resources::{
     CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES,
@@ -155,9 +156,10 @@ pub fn desired(kind: &Resource, stored: &Value) -> Value {
 }
 
 /// Returns a form of a workload that creates no more pods of the version that it replaces, or `None`
-/// if its kind needs none.
-pub fn held(resource: &GroupResource, desired: &Value) -> Option<Value> {
+/// if its kind needs none. It is marked with the time of the backup until `desired` replaces it.
+pub fn held(resource: &GroupResource, desired: &Value, saved_at: &str) -> Option<Value> {
     let mut held = desired.clone();
+    held["metadata"]["annotations"][UNFINISHED_RESTORE] = saved_at.into();
     if [DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS].contains(resource) {
         // A rollout would keep the old pods until the new ones are ready.
         held["spec"]["replicas"] = 0.into();
