@@ -108,6 +108,30 @@ async fn creates_at_once(cluster: &Cluster, user: UserInfo) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backup_that_trickles_in_holds_up_other_restores_for_a_limited_time() {
+    let cluster = cluster(Limits::default()).await;
+    let restore = |length: usize, body: Body| {
+        let request = http::Request::post("/coracle/v1/namespaces/default/restore");
+        let request = request.header("content-length", length).body(body);
+        let client = cluster.api();
+        tokio::spawn(async move { client.fetch(request.unwrap()).await.unwrap().status() })
+    };
+    let length = 3_600;
+    let byte_per_second = stream::iter(0..length).then(|_| async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        Ok::<_, std::io::Error>(Bytes::from_static(b"x"))
+    });
+    let began = cluster.now();
+    let trickling = restore(length, Body::from_stream(byte_per_second));
+    until_idle().await;
+
+    assert_eq!(restore(9, "no backup".into()).await.unwrap(), 400);
+    assert_eq!(trickling.await.unwrap(), 408);
+    let waited = cluster.now().duration_since(began).unwrap();
+    assert!(waited < Limits::default().stall * 2, "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_paths_of_health_and_version_read_no_body() {
     let cluster = cluster(Limits::default()).await;
     for path in ["/healthz", "/livez", "/readyz", "/version", "/version/"] {
