@@ -13,6 +13,7 @@ use tokio::sync::Barrier;
 use crate::load::{self, Api, ApiConnection, Load, Writes};
 use crate::program::{self, Node};
 use crate::report::process_cpu;
+use crate::rounds::median_of;
 use crate::scale::{Fleet, progress};
 use crate::{Report, Target};
 
@@ -88,12 +89,10 @@ async fn side_by_side<const N: usize>(
     }
     for (row, (what, target)) in rows.into_iter().enumerate() {
         let median = |figure: fn(f64, f64) -> f64| {
-            let mut figures: Vec<f64> = rounds
+            let figures = rounds
                 .iter()
-                .map(|[own, baseline]| figure(own[row], baseline[row]))
-                .collect();
-            figures.sort_by(f64::total_cmp);
-            figures[ROUNDS / 2]
+                .map(|[own, baseline]| figure(own[row], baseline[row]));
+            median_of(figures.collect())
         };
         report.figure(what, median(|own, _| own), "us", Target::None);
         report.figure(

@@ -16,10 +16,14 @@ pub(crate) struct Rounds {
 
 impl Rounds {
     pub(crate) fn median(&self) -> f64 {
-        let mut micros = self.micros.clone();
-        micros.sort_by(f64::total_cmp);
-        micros[micros.len() / 2]
+        median_of(self.micros.clone())
     }
+}
+
+/// Returns the median of the figures of some rounds. There must be at least one.
+pub(crate) fn median_of(mut figures: Vec<f64>) -> f64 {
+    figures.sort_by(f64::total_cmp);
+    figures[figures.len() / 2]
 }
 
 /// One way of making calls, and what it has cost so far.

@@ -194,7 +194,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "telemetry",
             "volume",
             "volume-driver",
-            "why",
         ],
     ),
     ("coracle-os", &[]),

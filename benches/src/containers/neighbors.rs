@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 
 use super::{SOCKET, import};
 use crate::program::{MEASURED, Node, named, output};
-use crate::rounds::ROUNDS;
+use crate::rounds::{ROUNDS, median_of};
 use crate::{Report, Target};
 
 const IMAGE: &str = "coracle.bench/neighbors:1";
@@ -91,11 +91,6 @@ fn busy_ticks(line: &str) -> anyhow::Result<f64> {
     Ok(user + nice + system + hard + soft)
 }
 
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
-}
-
 /// Runs the project twice at the same time, and lets the two clients take turns.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let program = named(MEASURED)?;
@@ -133,15 +128,15 @@ fn compare(report: &mut Report, node: &Node, project: &Path) -> anyhow::Result<(
         ours.run_round()?;
     }
 
-    let our_time = median(ours.request_micros);
-    let peer_time = median(peer.request_micros);
+    let our_time = median_of(ours.request_micros);
+    let peer_time = median_of(peer.request_micros);
     let what = "the machine's CPU time for a Redis request between containers";
     report.figure(what, our_time, "µs", Target::None);
     report.figure("  under Compose", peer_time, "µs", Target::None);
     report.figure("  ratio", our_time / peer_time, "", Target::AtMost(1.2));
 
-    let our_speed = median(ours.gigabytes_per_second);
-    let peer_speed = median(peer.gigabytes_per_second);
+    let our_speed = median_of(ours.gigabytes_per_second);
+    let peer_speed = median_of(peer.gigabytes_per_second);
     let what = "a stream between containers";
     report.figure(what, our_speed, "GB/s", Target::None);
     report.figure("  under Compose", peer_speed, "GB/s", Target::None);

@@ -8,6 +8,7 @@ use coracle::Cluster;
 use super::fleet::{Fleet, IMAGE, cpu, resident, until_quiet};
 use super::{Size, progress};
 use crate::members::{Extras, Member, free_address};
+use crate::rounds::median_of;
 use crate::wasm::SLEEPS;
 use crate::{Report, Target};
 
@@ -101,11 +102,8 @@ pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> a
         pairs.push((first, last));
     }
     progress(&format!("the pairs of steps take {pairs:?}"));
-    let median = |figure: fn(&(Duration, Duration)) -> f64| {
-        let mut figures: Vec<f64> = pairs.iter().map(figure).collect();
-        figures.sort_by(f64::total_cmp);
-        figures[STEPS / 2]
-    };
+    let median =
+        |figure: fn(&(Duration, Duration)) -> f64| median_of(pairs.iter().map(figure).collect());
     let what = format!("CPU time for {step} pods on {nodes} nodes, at the beginning");
     report.figure(
         &what,

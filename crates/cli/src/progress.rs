@@ -209,11 +209,7 @@ async fn state(
     if !ready {
         let pods = pods_of(Workload(now), watches.pods.objects())?;
         let mut detail = waiting(&pods);
-        if detail.is_empty()
-            && pods
-                .iter()
-                .any(|pod| Pod(pod).metadata().deletion_timestamp().is_some())
-        {
+        if detail.is_empty() && pods.iter().any(|pod| Pod(pod).metadata().is_terminating()) {
             // No container is waiting, so the rollout may be blocked on an old pod.
             detail = connection
                 .why(&object.kind, namespace, name)

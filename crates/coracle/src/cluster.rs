@@ -26,7 +26,6 @@ use coracle_engine::Input;
 use coracle_member::member_set::MemberSet;
 use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
-use coracle_why::time::system_time;
 use tokio::sync::OnceCell;
 
 pub use self::exits::ContainerExit;
@@ -239,7 +238,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn now(&self) -> SystemTime {
-        system_time(self.members.process.clock.now().wall)
+        self.members.process.clock.now().wall.into()
     }
 
     /// Returns a client of the cluster's HTTP API, which needs no socket. Each request goes to a

@@ -26,7 +26,7 @@ use coracle_api::typed::{
 use serde_json::{Value, json};
 
 use self::existing::{CLAIM, Existing, is_workload, kind_of, name_of, service_of};
-use super::object::{collection, is_terminating};
+use super::object::collection;
 use super::run::images::{Program, remove_unused};
 use super::{image, unmounted, up};
 use crate::compose::plan::{Plan, Service, State, Target};
@@ -437,7 +437,8 @@ impl<'a> Stack<'a> {
 
     /// Waits until no replaced pod serves. It would get the requests if its successor crashed.
     async fn until_replaced(&self) -> Result<()> {
-        let still_serves = |pod: &Value| is_terminating(pod) && Pod(pod).is_ready();
+        let still_serves =
+            |pod: &Value| Pod(pod).metadata().is_terminating() && Pod(pod).is_ready();
         self.until_pods(self.wait.unwrap_or(WAIT), |pods| {
             !pods.iter().any(still_serves)
         })

@@ -97,7 +97,7 @@ pub(super) async fn pod_of(
     let path = pods_of(connection, namespace, &object).await?;
     let pods = connection.get(&path).await?;
     let pods = ObjectList(&pods).items().iter().map(Pod);
-    let is_staying = |pod: &Pod<'_>| pod.metadata().deletion_timestamp().is_none();
+    let is_staying = |pod: &Pod<'_>| !pod.metadata().is_terminating();
     let count = pods.clone().filter(is_staying).count();
     let pod = pods.max_by_key(|pod| {
         let status = pod.status();

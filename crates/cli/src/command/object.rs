@@ -2,15 +2,10 @@
 
 use anyhow::{Context as _, Result};
 use coracle_api::Registry;
-use coracle_api::typed::AnyObject;
 use http::Method;
 use serde_json::{Value, json};
 
 use crate::connection::{self, Connection, encode};
-
-pub(super) fn is_terminating(object: &Value) -> bool {
-    AnyObject(object).metadata().deletion_timestamp().is_some()
-}
 
 /// An object of a built-in kind, which may not exist.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use coracle::cli::{PORTS_UNREACHABLE, UNMOUNTED_VOLUME};
 use coracle_api::typed::{AnyObject, Event, ObjectList, Pod, Service};
 use serde_json::Value;
 
-use super::object::{Object, collection, is_terminating};
+use super::object::{Object, collection};
 use crate::connection::Connection;
 use crate::terminal::note;
 
@@ -94,7 +94,7 @@ pub(super) async fn warn(
             && let Ok(object) = Object::new("Pod", namespace, name)
             && let Ok(Some(pod)) = object.find(connection).await
             && Pod(&pod).metadata().uid() == subject.uid()
-            && !is_terminating(&pod)
+            && !Pod(&pod).metadata().is_terminating()
             && belongs_to(connection, &pod, workloads).await
         {
             if is_unreachable && is_published(connection, namespace, &pod).await? {

@@ -12,12 +12,11 @@ use coracle::cli::restore::{
     self as transfers, SHORT_WAIT, annotate, check_node, new_move_id, stays, until_volume,
 };
 use coracle_api::storage::{MOVE, MOVE_FAILED, MOVED_FROM, Move};
-use coracle_api::typed::PersistentVolume;
+use coracle_api::typed::{AnyObject, PersistentVolume};
 use coracle_routes::table::CancelClaimDeletion;
 use coracle_routes::types::ClaimParameters;
 use serde_json::{Value, json};
 
-use super::object::is_terminating;
 use crate::args::{Claim, Volume};
 use crate::connection::{self, Connection};
 use crate::terminal::{note, print_line};
@@ -84,7 +83,10 @@ async fn cancel(claim: &Claim) -> Result<()> {
     let found = claim_on(&connection, claim).find().await?.with_context(|| {
         format!("the claim {name} is not found; if it was deleted, `coracle volume restore` brings it back")
     })?;
-    if is_terminating(&found) || is_terminating(&claim_on(&connection, claim).bound_volume().await?)
+    if AnyObject(&found).metadata().is_terminating()
+        || AnyObject(&claim_on(&connection, claim).bound_volume().await?)
+            .metadata()
+            .is_terminating()
     {
         let parameters = ClaimParameters {
             namespace: claim.namespace.on(&connection).to_owned(),

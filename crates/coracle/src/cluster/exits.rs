@@ -7,8 +7,8 @@ use coracle_api::typed::Pod;
 use coracle_node_driver::logs::fuel;
 use futures_util::future::BoxFuture;
 
+use super::Cluster;
 use super::target::{current_view, pods_of};
-use super::{Cluster, system_time};
 use crate::ClusterResult;
 
 /// How a container has exited, from [`Cluster::exits`].
@@ -96,7 +96,7 @@ fn exits_of(pod: Pod<'_>) -> Vec<ContainerExit> {
             container: container.name().to_owned(),
             code: end.exit_code(),
             reason: end.reason().to_owned(),
-            finished_at: system_time(end.finished_at().unwrap_or_default()),
+            finished_at: end.finished_at().unwrap_or_default().into(),
             fuel: None,
         });
     }

@@ -18,8 +18,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, SelectAll};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 
+use super::Cluster;
 use super::target::{Target, current_view, pods_of, stopped};
-use super::{Cluster, system_time};
 
 /// The most containers whose logs are read at once. Each log takes up to 1 MiB.
 const CONTAINERS_MAX: usize = 256;
@@ -451,7 +451,7 @@ impl Splitter {
         LogLine {
             pod: self.source.pod.name.to_string(),
             container: self.source.container.clone(),
-            time: system_time(time),
+            time: time.into(),
             text: finished.unwrap_or(text).to_owned(),
         }
     }

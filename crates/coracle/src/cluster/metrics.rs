@@ -14,8 +14,8 @@ use coracle_member_handle::ClusterResult;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
+use super::Cluster;
 use super::target::{current_view, pods_of};
-use super::{Cluster, system_time};
 use crate::ApiClient;
 
 /// The recent resource use of one container, from [`Cluster::metrics`].
@@ -91,7 +91,7 @@ impl ContainerMetrics {
                     container: text(container, "name").to_owned(),
                     cpu_cores: cpu.map_or(0.0, Quantity::as_f64),
                     memory_bytes: memory.map_or(0, |bytes| bytes.units().unsigned_abs()),
-                    measured_at: system_time(measured_at),
+                    measured_at: measured_at.into(),
                 });
             }
         }

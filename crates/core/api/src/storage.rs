@@ -324,7 +324,7 @@ impl<'a> PersistentVolume<'a> {
             .any(|mode| offered.access_modes().all(|own| own != mode));
         let reasons = [
             (
-                self.metadata().deletion_timestamp().is_some(),
+                self.metadata().is_terminating(),
                 "the volume is marked for deletion",
             ),
             (

@@ -15,7 +15,7 @@ const KEEP: &str = "To keep the claim and its data, cancel the deletion.";
 pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
     let name = claim.metadata().name();
     let volume = claim.spec().volume_name();
-    if claim.metadata().deletion_timestamp().is_some()
+    if claim.metadata().is_terminating()
         && let Some(user) = user(view, claim)
     {
         return Finding::waiting(format!(

@@ -80,7 +80,7 @@ impl Finding {
     pub(crate) fn of_finalizers(object: &Value) -> Option<Self> {
         let metadata = AnyObject(object).metadata();
         let finalizers: Vec<&str> = metadata.finalizers().collect();
-        (metadata.deletion_timestamp().is_some() && !finalizers.is_empty()).then(|| {
+        (metadata.is_terminating() && !finalizers.is_empty()).then(|| {
             Self::waiting(format!(
                 "The deletion is waiting for the finalizers {}.",
                 finalizers.join(", ")

@@ -60,4 +60,4 @@ pub use untested::Untested;
 pub use value::{line, pluralize};
 pub use verdicts::{ObjectVerdict, Verdicts, verdicts};
 pub use view::{AuthorizedView, Permission};
-pub use workload::is_rolled_out;
+pub use workload::{is_rolled_out, may_have_outdated_pods};

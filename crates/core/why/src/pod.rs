@@ -164,7 +164,7 @@ pub(crate) fn find(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Finding {
         return claim_problem(view, pod, &[]).unwrap_or(finding);
     }
     let events = view.events(pod.json());
-    if pod.metadata().deletion_timestamp().is_some() {
+    if pod.metadata().is_terminating() {
         return deletion(pod, &events);
     }
     if status.phase() == "Succeeded" {

@@ -116,7 +116,8 @@ fn of_ingress(view: &View, listeners: &Listeners, ingress: &Arc<Object>) -> Opti
     // A worker serves no Ingresses, and may write anything into its status.
     let may_serve =
         |node: &Object| !is_fake(node) && !node.metadata().labels.contains_key(WORKER_ROLE);
-    let is_judged = |node: &Object| listeners.ingress.is_some() && *node.key().name == listeners.node;
+    let is_judged =
+        |node: &Object| listeners.ingress.is_some() && *node.key().name == listeners.node;
     let nodes = view.list(&NODES, None);
     let mut nodes = nodes.filter(|node| may_serve(node) && !is_judged(node));
     nodes.find_map(|object| {

@@ -6,24 +6,14 @@ use coracle_base::{Timestamp, human_duration};
 use serde::de::Error as _;
 use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-/// Converts a reading of the cluster's clock. A time before 1970 becomes the start of that year.
-pub fn system_time(time: Timestamp) -> SystemTime {
-    SystemTime::UNIX_EPOCH + time.saturating_since(Timestamp::EPOCH)
-}
-
-/// Like [`system_time`], but in whole seconds, so that the time is the same after a trip through JSON.
+/// Converts a time in whole seconds, so that it is the same after a trip through JSON.
 pub fn in_seconds(time: Timestamp) -> SystemTime {
-    system_time(time.truncate_to_secs())
-}
-
-pub fn timestamp(time: SystemTime) -> Timestamp {
-    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH);
-    Timestamp::EPOCH + since_epoch.unwrap_or_default()
+    time.truncate_to_secs().into()
 }
 
 /// Formats a time as `2026-11-22T10:31:34Z`.
 pub fn rfc3339(time: SystemTime) -> String {
-    timestamp(time).rfc3339()
+    Timestamp::from(time).rfc3339()
 }
 
 /// Formats `time` relative to `now`, as in `5m ago` or `in 364d`.
@@ -40,7 +30,7 @@ pub fn serialize<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::O
 
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SystemTime, D::Error> {
     let parsed = Timestamp::parse(&String::deserialize(deserializer)?);
-    parsed.map(system_time).map_err(D::Error::custom)
+    parsed.map(SystemTime::from).map_err(D::Error::custom)
 }
 
 /// The same format for a time that may be null.

@@ -38,6 +38,11 @@ fn counts(kind: &str, workload: Workload<'_>) -> [i64; 4] {
     }
 }
 
+/// Returns whether the counts describe the workload's latest change.
+fn is_observed(workload: Workload<'_>) -> bool {
+    workload.status().observed_generation() >= workload.metadata().generation()
+}
+
 fn is_complete(workload: Workload<'_>, [desired, present, available, updated]: [i64; 4]) -> bool {
     let strategy = workload.spec().update_strategy();
     // `OnDelete` and partitions keep pods on the old revision on purpose, so those do not count as
@@ -55,9 +60,18 @@ fn is_complete(workload: Workload<'_>, [desired, present, available, updated]: [
 /// it has during a restore does not count.
 pub fn is_rolled_out(kind: &str, object: &Value) -> bool {
     let workload = Workload(object);
-    workload.status().observed_generation() >= workload.metadata().generation()
+    is_observed(workload)
         && is_complete(workload, counts(kind, workload))
         && workload.metadata().unfinished_restore().is_none()
+}
+
+/// Returns whether an object of this kind may still have pods of an earlier version. A wait does not
+/// rule that out, because a paused rollout, a partition and the strategy `OnDelete` keep such pods.
+pub fn may_have_outdated_pods(kind: &str, object: &Value) -> bool {
+    let workload = Workload(object);
+    let [_, present, _, updated] = counts(kind, workload);
+    let has_versions = matches!(kind, "Deployment" | "StatefulSet" | "DaemonSet");
+    has_versions && (!is_observed(workload) || updated < present)
 }
 
 /// Explains a Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet.
@@ -65,7 +79,7 @@ pub(crate) fn replicated(view: &AuthorizedView<'_>, workload: Workload<'_>) -> F
     let kind = AnyObject(workload.json()).kind();
     let spec = workload.spec();
     let status = workload.status();
-    if status.observed_generation() < workload.metadata().generation() {
+    if !is_observed(workload) {
         let waiting = || {
             Finding::waiting(format!(
                 "The controller has not acted on the last change of the {kind} yet."

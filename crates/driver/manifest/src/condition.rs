@@ -312,18 +312,6 @@ pub(crate) fn of_deleted(resource: &GroupResource, object: &Value) -> Progress {
 }
 
 /// Returns the reason why an object's own `spec` keeps it from making progress.
-/// Returns whether a workload may still have pods of an earlier version. A wait does not rule that
-/// out, because a paused rollout, a partition and the strategy `OnDelete` all keep such pods.
-pub(crate) fn may_have_outdated_pods(resource: &GroupResource, object: &Value) -> bool {
-    let (all, updated) = match &*builtin_kind(resource) {
-        "Deployment" | "StatefulSet" => ("replicas", "updatedReplicas"),
-        "DaemonSet" => ("currentNumberScheduled", "updatedNumberScheduled"),
-        _ => return false,
-    };
-    let status = &object["status"];
-    !is_current(object) || json::number(status, updated) < json::number(status, all)
-}
-
 fn idle_reason(kind: &str, object: &Value) -> Option<&'static str> {
     match kind {
         "Job" if Job(object).spec().suspend() == Some(true) => Some("the Job is suspended"),
@@ -370,7 +358,7 @@ pub(crate) fn describe(object: Option<&Value>) -> String {
 
 /// Returns the kind of a built-in resource. It is empty for a custom resource, whose kind may have
 /// the same name as a built-in one.
-fn builtin_kind(resource: &GroupResource) -> std::borrow::Cow<'static, str> {
+pub(crate) fn builtin_kind(resource: &GroupResource) -> std::borrow::Cow<'static, str> {
     coracle_api::resources::kind_of(resource)
         .map(|gvk| gvk.kind)
         .unwrap_or_default()

@@ -13,7 +13,7 @@ use coracle_api::resources::{INGRESSES, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SE
 use coracle_api::typed::{PersistentVolumeClaim, Pod, StorageClass};
 use coracle_api::{ObjectKey, Revision, storage};
 use coracle_store::View;
-use coracle_why::{Ports, Verdict};
+use coracle_why::{Ports, Verdict, may_have_outdated_pods};
 use tokio::time::Instant;
 
 use super::caller::{Caller, Interrupted};
@@ -201,7 +201,8 @@ pub(super) fn warn_of_outdated_pods(caller: &Caller, items: &mut [Item<'_>]) -> 
     let view = caller.view();
     let is_outdated = |written: &Written| {
         let workload = view.object(&written.key).map(|object| object.value(None));
-        workload.is_some_and(|it| condition::may_have_outdated_pods(&written.key.resource, &it))
+        let kind = condition::builtin_kind(&written.key.resource);
+        workload.is_some_and(|it| may_have_outdated_pods(&kind, &it))
     };
     let mut has_any = false;
     for item in items {

@@ -36,7 +36,6 @@ pub use self::report::{BackupReport, BackupStream, left_out};
 use crate::claims::{self, VOLUMES};
 use crate::images::{IMAGE_BYTES_MAX, ImageDirectory};
 use crate::volumes::{self, archive};
-use coracle_why::time::system_time;
 
 /// A summary of a verified backup.
 ///
@@ -426,7 +425,7 @@ fn read_stream(
         .collect_map();
     let summary = BackupSummary {
         format: BackupHead::FORMAT,
-        saved_at: system_time(head.saved_at),
+        saved_at: head.saved_at.into(),
         key_file: head.key_file().map(Path::to_owned),
         version: head.version,
         cluster: head.cluster,
@@ -435,7 +434,7 @@ fn read_stream(
         revision: view.revision().0,
         index: contents.index,
         term: contents.term,
-        time: system_time(view.time()),
+        time: view.time().into(),
         objects,
         files: Vec::new(),
         missing: Vec::new(),

@@ -9,7 +9,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
@@ -281,9 +281,9 @@ fn file_attr(found: &Attributes) -> FileAttr {
         size: found.length,
         // `stat` counts in units of 512 bytes.
         blocks: found.allocated.div_ceil(512),
-        atime: system_time(found.accessed),
-        mtime: system_time(found.modified),
-        ctime: system_time(found.changed),
+        atime: found.accessed.into(),
+        mtime: found.modified.into(),
+        ctime: found.changed.into(),
         kind: file_type(found.kind),
         perm: found.permissions.mode as u16,
         nlink: found.links,
@@ -314,26 +314,12 @@ fn mount_point_attr() -> FileAttr {
     }
 }
 
-fn system_time(time: Timestamp) -> SystemTime {
-    let distance = Duration::from_nanos(time.as_nanos().unsigned_abs());
-    if time.as_nanos() < 0 {
-        UNIX_EPOCH - distance
-    } else {
-        UNIX_EPOCH + distance
-    }
-}
-
 /// Converts a time. Like other file systems, a volume clamps one that it cannot store.
 fn timestamp(time: TimeOrNow) -> Timestamp {
-    let time = match time {
-        TimeOrNow::SpecificTime(time) => time,
-        TimeOrNow::Now => SystemTime::now(),
-    };
-    let nanos = |distance: Duration| i64::try_from(distance.as_nanos()).unwrap_or(i64::MAX);
-    Timestamp::from_nanos(match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => nanos(after),
-        Err(before) => -nanos(before.duration()),
-    })
+    match time {
+        TimeOrNow::SpecificTime(time) => time.into(),
+        TimeOrNow::Now => SystemTime::now().into(),
+    }
 }
 
 pub(crate) fn errno(error: FileError) -> Errno {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::Stack;
 use super::existing::{is_workload, name_of, service_of};
-use crate::command::object::{collection, is_terminating};
+use crate::command::object::collection;
 use crate::connection;
 use crate::terminal::note;
 
@@ -36,7 +36,7 @@ pub(super) async fn check_can_stop(stack: &Stack<'_>, obsolete: &[&Value]) -> Re
 pub(super) async fn release(stack: &Stack<'_>) -> Result<()> {
     let path = collection("Pod", &stack.namespace)?;
     for pod in pods(stack).await? {
-        if !is_terminating(&pod) || has_files(&pod) {
+        if !Pod(&pod).metadata().is_terminating() || has_files(&pod) {
             continue;
         }
         let path = format!("{path}/{}?gracePeriodSeconds=0", name_of(&pod));

@@ -47,6 +47,11 @@ impl<'a> AnyObject<'a> {
 }
 
 impl<'a> ObjectMeta<'a> {
+    /// Whether the object's deletion has begun.
+    pub fn is_terminating(self) -> bool {
+        self.deletion_timestamp().is_some()
+    }
+
     /// Returns the time of the backup if a restore has begun to replace the object or its files,
     /// and has not finished.
     pub fn unfinished_restore(self) -> Option<&'a str> {

@@ -108,7 +108,7 @@ impl Backups {
             Some(last) => (last, every.saturating_mul(2)),
             None => (self.since, every),
         };
-        let age = now.saturating_since(crate::time::timestamp(start));
+        let age = now.saturating_since(Timestamp::from(start));
         age > allowed.max(OVERDUE_MIN)
     }
 }

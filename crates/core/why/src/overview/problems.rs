@@ -153,7 +153,7 @@ fn of_store(machine: &Machine) -> Option<String> {
 
 fn of_certificates(machine: &Machine, now: Timestamp) -> Vec<String> {
     let messages = machine.certificates.iter().filter_map(|certificate| {
-        let expiry = crate::time::timestamp(certificate.expires);
+        let expiry = Timestamp::from(certificate.expires);
         let state = match expiry.saturating_since(now) {
             Duration::ZERO => "has expired",
             left if left < EXPIRY_NOTICE => "expires within a week",

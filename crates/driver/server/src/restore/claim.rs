@@ -101,7 +101,7 @@ impl<'a> Claim<'a> {
         Box::pin(async move {
             let found = self.find().await?;
             let claim = found.as_ref().map(PersistentVolumeClaim);
-            if claim.is_some_and(|claim| claim.metadata().deletion_timestamp().is_some()) {
+            if claim.is_some_and(|claim| claim.metadata().is_terminating()) {
                 return Err(failed(format!(
                     "the claim {0} is being deleted, but still has its files; to keep them: coracle volume cancel {0} -n {1}",
                     self.name, self.namespace

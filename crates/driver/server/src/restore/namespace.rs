@@ -14,7 +14,7 @@ use coracle_api::json::{items, text};
 use coracle_api::resources::{NAMESPACES, SERVICE_ACCOUNTS};
 use coracle_api::typed::{AnyObject, Node, ObjectList, PersistentVolumeClaim};
 use coracle_api::{ObjectKey, Reason, Status};
-use coracle_base::OrderBy as _;
+use coracle_base::{OrderBy as _, Timestamp};
 use coracle_engine::recovery::namespace::objects::{self, Stage, title};
 use coracle_engine::recovery::namespace::{
     Action, ClaimStep, Contents, Existing, ObjectStep, Plan, PresentValue, SavedImage, SavedObject,
@@ -213,10 +213,6 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|error| failed("cannot read the backup").because(error))?
 }
 
-fn is_terminating(object: &Value) -> bool {
-    AnyObject(object).metadata().deletion_timestamp().is_some()
-}
-
 // These methods only read.
 impl Target<'_> {
     fn path(self, object: &SavedObject) -> String {
@@ -240,10 +236,12 @@ impl Target<'_> {
     /// Like [`Self::find`], but refuses an object that would disappear after the restore.
     async fn find_lasting(self, saved: &SavedObject) -> ClusterResult<Option<Value>> {
         match self.find(saved).await? {
-            Some(present) if is_terminating(&present) => Err(failed(format!(
-                "nothing was restored, because {} is still being deleted",
-                title(saved)
-            ))),
+            Some(present) if AnyObject(&present).metadata().is_terminating() => {
+                Err(failed(format!(
+                    "nothing was restored, because {} is still being deleted",
+                    title(saved)
+                )))
+            }
             present => Ok(present),
         }
     }
@@ -251,16 +249,18 @@ impl Target<'_> {
     async fn until_deletion_ends(self, namespace: &SavedObject) -> ClusterResult<()> {
         let name = self.namespace;
         let present = self.find(namespace).await?;
-        if !present.as_ref().is_some_and(is_terminating) {
+        let mut is_over = |found: Option<&Value>| {
+            found.is_none_or(|it| !AnyObject(it).metadata().is_terminating())
+        };
+        if is_over(present.as_ref()) {
             return Ok(());
         }
         let waiting = format!("Waiting until the old namespace {name} is gone.");
         self.client.progress(&waiting);
         let key = ObjectKey::new(NAMESPACES, "", name);
-        let mut is_gone = |found: Option<&Value>| !found.is_some_and(is_terminating);
         if self
             .client
-            .follow(&key, DELETION_WAIT, &mut is_gone)
+            .follow(&key, DELETION_WAIT, &mut is_over)
             .await?
         {
             return Ok(());
@@ -370,7 +370,7 @@ impl Target<'_> {
             let warning = format!("cannot list the kept files of node {node}: {reason}");
             report.warnings.push(warning);
         }
-        let saved_at = coracle_why::time::timestamp(saved.saved_at);
+        let saved_at = Timestamp::from(saved.saved_at);
         for version in &inventory.versions {
             let files = version.files();
             if files.is_newer_than_backup(self.namespace, saved_at) {
