@@ -13,6 +13,10 @@ pub(crate) mod verdict;
 
 pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     advice::TESTS,
+    advice::containers::TESTS,
+    advice::machine::TESTS,
+    advice::repairs::TESTS,
+    advice::workloads::TESTS,
     cli::TESTS,
     compose::TESTS,
     dashboard::TESTS,

@@ -1,29 +1,54 @@
 //! A command that a message advises must work, so a test runs it as the message has printed it.
 //!
 //! A test does that with `Advice::at(message, "WORDS")`. These checks look for the same words in
-//! the product's string literals, and so learn which commands are followed. `unfollowed.txt` lists
-//! all others, each under its reason.
+//! the product's string literals, and so learn which commands are followed. Messages that advise
+//! the same subcommand with the same options need only one test between them, but the parser must
+//! accept the command of each.
 
 #[path = "../e2e/harness/commands.rs"]
 mod commands;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use proc_macro2::{TokenStream, TokenTree};
 
-use crate::help::help;
 use crate::tidy::{files, production_code, read};
 use commands::{command_at, commands_in};
 
+/// The commands that CI cannot run, each under its reason.
 const LIST: &str = "tests/meta/unfollowed.txt";
-/// The heading of the commands that a test follows from some other message.
-const ELSEWHERE: &str = "# A test follows the same command from another message.";
-/// The heading of the texts that only look like a command to run.
-const NOT_ADVICE: &str = "# The text names or describes a command, or only resembles one.";
-/// The only subcommand or verb that no test follows from any message. It needs systemd or launchd.
-const UNTESTED: &str = "coracle service";
+/// Code whose texts are not messages to a user.
+const NOT_MESSAGES: &[&str] = &[
+    "crates/cli/src/command/completion.rs",
+    "crates/cli/src/help.rs",
+    "crates/testing/swarm/",
+];
+/// A command that one of these phrases touches is not advice.
+const NOT_ADVICE: &[&str] = &[
+    // The text says what a command has done, or what it would do.
+    " by `coracle",
+    " through `coracle",
+    "As with `docker",
+    "Building: docker",
+    "` failed",
+    "` would lose",
+    "` runs on the real clock",
+    // The text names a program.
+    "coracle envtest: ",
+    "coracle was built",
+    "or later, as `docker",
+    // Coracle runs the command itself, or writes it into a file.
+    "\ncargo {",
+    "\ncoracle up --memory",
+    "\ndocker compose\n",
+    "drop-in: systemctl",
+];
 /// How many of a command's words say what it does, as in `coracle volume restore`.
 const WORDS_MAX: usize = 3;
+/// The values for a placeholder. Its type is unknown, so the parser must accept one of them.
+const SAMPLES: &[&str] = &["1", "none", "127.0.0.1:1", "[]"];
 
 /// Returns a command without its arguments and options.
 fn name_of(command: &str) -> String {
@@ -35,39 +60,37 @@ fn name_of(command: &str) -> String {
     let words: Vec<&str> = words.take(WORDS_MAX).collect();
     match words[..] {
         // The third word of these is a kind.
-        ["kubectl", verb, _] if verb != "rollout" => format!("kubectl {verb}"),
+        ["kubectl", verb, _] if !matches!(verb, "create" | "rollout") => format!("kubectl {verb}"),
         _ => words.join(" "),
     }
 }
 
-/// A command in the source.
+/// Returns a command's name and options, such as `coracle volume restore --from --to`. The
+/// namespace does not count, because most messages only add it where it is needed.
+fn form_of(command: &str) -> String {
+    let options = command
+        .split([' ', '{', '='])
+        .filter(|word| word.starts_with('-') && !matches!(*word, "-" | "-n"));
+    let options: BTreeSet<&str> = options.collect();
+    options
+        .into_iter()
+        .fold(name_of(command), |form, option| format!("{form} {option}"))
+}
+
+/// A command in the source, or several that `&&` joins.
 struct Site {
     file: String,
-    command: String,
+    line: String,
     is_followed: bool,
 }
 
 impl Site {
-    fn name(&self) -> String {
-        name_of(&self.command)
+    fn commands(&self) -> impl Iterator<Item = &str> {
+        self.line.split(" && ")
     }
 
-    /// The program and its first word, if the program is `coracle` or kubectl.
-    fn verb(&self) -> Option<String> {
-        let name = self.name();
-        let words: Vec<&str> = name.split(' ').collect();
-        match words[..] {
-            [program @ ("coracle" | "kubectl"), verb, ..] => Some(format!("{program} {verb}")),
-            _ => None,
-        }
-    }
-
-    fn row(&self) -> String {
-        format!(
-            "{}: {}",
-            crate::layout::short_path(&self.file).expect("the file is in a crate"),
-            self.name()
-        )
+    fn forms(&self) -> impl Iterator<Item = String> {
+        self.commands().map(form_of)
     }
 }
 
@@ -75,15 +98,17 @@ fn tokens(code: &str) -> TokenStream {
     code.parse().expect("the code has valid tokens")
 }
 
-/// Returns the string literals of some code in their order, without its documentation.
+/// Returns the string literals of some code in their order, without its documentation and the
+/// messages of its panics.
 fn literals(code: TokenStream) -> Vec<String> {
     let mut found = Vec::new();
     let mut tokens = code.into_iter().peekable();
     if matches!(tokens.peek(), Some(TokenTree::Ident(name)) if name == "doc") {
         return found;
     }
-    for token in tokens {
+    while let Some(token) = tokens.next() {
         match token {
+            TokenTree::Ident(name) if name == "expect" => drop(tokens.next()),
             TokenTree::Group(group) => found.extend(literals(group.stream())),
             TokenTree::Literal(literal) => {
                 if let syn::Lit::Str(text) = syn::Lit::new(literal) {
@@ -122,6 +147,15 @@ fn followed_words(code: TokenStream) -> Vec<String> {
     found
 }
 
+fn is_advice(text: &str, command: &Range<usize>) -> bool {
+    let touches = |(start, phrase): (usize, &str)| {
+        start <= command.end && start + phrase.len() > command.start
+    };
+    !NOT_ADVICE
+        .iter()
+        .any(|phrase| text.match_indices(phrase).any(touches))
+}
+
 fn sites() -> Vec<Site> {
     let tests = files("rs")
         .into_iter()
@@ -132,17 +166,22 @@ fn sites() -> Vec<Site> {
     let mut sites = Vec::new();
     let mut matches = vec![Vec::new(); followed.len()];
     for (file, code) in production_code() {
+        if NOT_MESSAGES.iter().any(|path| file.starts_with(path)) {
+            continue;
+        }
         let text = literals(tokens(&code)).join("\n");
-        let commands = commands_in(&text);
+        let mut commands = commands_in(&text);
+        commands.retain(|command| is_advice(&text, command));
         for (words, matches) in followed.iter().zip(&mut matches) {
             matches.extend(command_at(&text, &commands, words).map(|index| sites.len() + index));
         }
         sites.extend(commands.into_iter().map(|command| Site {
             file: file.clone(),
-            command: text[command].to_owned(),
+            line: text[command].to_owned(),
             is_followed: false,
         }));
     }
+    assert!(sites.len() > 100, "only {} were found", sites.len());
     let mut unclear = Vec::new();
     for (words, matches) in followed.iter().zip(matches) {
         // Messages with the same words need a call each.
@@ -152,8 +191,8 @@ fn sites() -> Vec<Site> {
                 sites[index].is_followed = true;
             }
         } else {
-            let rows: Vec<String> = matches.iter().map(|index| sites[*index].row()).collect();
-            unclear.push(format!("{words:?} leads to {rows:?}"));
+            let found: Vec<&String> = matches.iter().map(|index| &sites[*index].file).collect();
+            unclear.push(format!("{words:?} leads to {found:?}"));
         }
     }
     assert!(
@@ -164,88 +203,75 @@ fn sites() -> Vec<Site> {
     sites
 }
 
-/// A row of the list, and the heading above it.
-struct Excuse {
-    row: String,
-    reason: String,
-}
-
-fn excuses() -> Vec<Excuse> {
-    let mut reason = "";
-    let mut found = Vec::new();
-    let list = read(LIST);
-    for row in list.lines().filter(|row| !row.is_empty()) {
-        if row.starts_with('#') {
-            reason = row;
-        } else {
-            found.push(Excuse {
-                row: row.to_owned(),
-                reason: reason.to_owned(),
-            });
-        }
-    }
-    found
-}
-
 #[test]
-fn a_test_follows_each_advised_command_or_the_list_says_why_not() {
+fn a_test_follows_every_advised_command_that_ci_can_run() {
     let sites = sites();
-    assert!(
-        sites.len() > 100,
-        "only {} commands were found",
-        sites.len()
-    );
-    let (followed, mut others): (Vec<Site>, Vec<Site>) =
-        sites.into_iter().partition(|site| site.is_followed);
-    let names: BTreeSet<String> = followed.iter().map(Site::name).collect();
-    let verbs: BTreeSet<String> = followed.iter().filter_map(Site::verb).collect();
+    let followed = sites.iter().filter(|site| site.is_followed);
+    let followed: BTreeSet<String> = followed.flat_map(Site::forms).collect();
+    let list = read(LIST);
+    let is_row = |line: &&str| !line.is_empty() && !line.starts_with('#');
+    let listed: Vec<&str> = list.lines().filter(is_row).collect();
+    let mut unfollowed = BTreeSet::new();
     let mut wrong = Vec::new();
-    for Excuse { row, reason } in excuses() {
-        let Some(index) = others.iter().position(|site| site.row() == row) else {
-            wrong.push(format!("delete from {LIST}: {row}"));
-            continue;
-        };
-        let site = others.remove(index);
-        let lacks_name = reason == ELSEWHERE && !names.contains(&site.name());
-        let lacks_verb = site
-            .verb()
-            .is_some_and(|verb| verb != UNTESTED && !verbs.contains(&verb));
-        if lacks_name || lacks_verb && reason != NOT_ADVICE {
-            wrong.push(format!("no test follows this from any message: {row}"));
+    for site in &sites {
+        for form in site.forms().filter(|form| !followed.contains(form)) {
+            if !listed.contains(&form.as_str()) {
+                wrong.push(format!("follow `{form}` with `Advice::at`: {}", site.file));
+            }
+            unfollowed.insert(form);
         }
     }
-    for site in others {
-        wrong.push(format!(
-            "follow with `Advice::at`: {}    ({})",
-            site.row(),
-            site.command
-        ));
-    }
+    let needless = listed.iter().filter(|row| !unfollowed.contains(**row));
+    wrong.extend(needless.map(|row| format!("delete from {LIST}: {row}")));
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
+/// Replaces the placeholders of a format string. One that directly follows a word adds optional
+/// arguments, as in `coracle list{scope}`, and is left out.
+fn filled(command: &str, sample: &str) -> String {
+    let mut parts = command.split('{');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        if text.ends_with([' ', '/', '\'']) {
+            text += sample;
+        }
+        text += part.split_once('}').map_or(part, |(_, rest)| rest);
+    }
+    text
+}
+
+/// Parses a command. It may lack values, which only the user knows, but no flag.
+fn parse(command: &str) -> Result<(), clap::Error> {
+    let words = shlex::split(command).expect("a shell can read the command");
+    let Err(error) = coracle_cli::parser().try_get_matches_from(words) else {
+        return Ok(());
+    };
+    let lacks_only_values = match error.get(ContextKind::InvalidArg) {
+        Some(ContextValue::Strings(missing)) => missing.iter().all(|it| it.contains('<')),
+        _ => false,
+    };
+    match error.kind() {
+        ErrorKind::DisplayHelp => Ok(()),
+        ErrorKind::MissingRequiredArgument if lacks_only_values => Ok(()),
+        _ => Err(error),
+    }
+}
+
 #[test]
-fn each_advised_coracle_command_has_a_real_subcommand_and_real_options() {
-    let mut excuses = excuses();
-    excuses.retain(|excuse| excuse.reason == NOT_ADVICE);
+fn the_parser_accepts_every_advised_coracle_command() {
     let mut wrong = Vec::new();
     for site in sites() {
-        let is_advice = excuses.iter().all(|excuse| excuse.row != site.row());
-        if !is_advice || !site.command.starts_with("coracle ") {
-            continue;
-        }
-        for command in site.command.split(" && ") {
-            let mut options = command
-                .split([' ', '{'])
-                .filter(|word| word.starts_with('-') && *word != "-");
-            let is_real = help(&name_of(command)).is_some_and(|help| {
-                let words: Vec<&str> = help.split([' ', ',', '[', '\n']).collect();
-                options.all(|option| words.contains(&option))
-            });
-            if !is_real {
-                wrong.push(format!("{}: {command}", site.file));
+        let is_known = |it: &&str| it.starts_with("coracle ") && name_of(it) != "coracle";
+        for command in site.commands().filter(is_known) {
+            // A message may end with an option, and leave its value to the user.
+            let last = command.rsplit(' ').next().unwrap_or_default();
+            let completed = last.starts_with('-').then(|| format!("{command} {{}}"));
+            let is_accepted = |line: &str| SAMPLES.iter().any(|it| parse(&filled(line, it)).is_ok());
+            if !is_accepted(command) && !completed.as_deref().is_some_and(is_accepted) {
+                let error = parse(&filled(command, SAMPLES[0])).unwrap_err();
+                wrong.push(format!("{}: {command}\n{error}", site.file));
             }
         }
     }
-    assert!(wrong.is_empty(), "the binary lacks:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

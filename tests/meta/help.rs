@@ -15,7 +15,7 @@ generated from the program, so change the comments in `crates/cli/src/args` inst
 ";
 
 /// Returns the help of a command such as `coracle volume restore`, if the binary has it.
-pub(crate) fn help(name: &str) -> Option<String> {
+fn help(name: &str) -> Option<String> {
     let output = Command::new(env!("CARGO_BIN_EXE_coracle-under-test"))
         .args(name.split(' ').skip(1))
         .arg("--help")

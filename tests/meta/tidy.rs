@@ -146,6 +146,7 @@ pub(crate) fn production_code() -> impl Iterator<Item = (String, String)> {
         let starts = [
             "#[cfg(test)]\nmod tests",
             "#[cfg(test)]\npub(super) mod tests {",
+            "#[cfg(all(test, unix))]\nmod tests {",
         ];
         let tests = starts.into_iter().find_map(|start| code.find(start));
         code.truncate(tests.unwrap_or(code.len()));

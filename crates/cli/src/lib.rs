@@ -97,6 +97,11 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     code
 }
 
+/// Returns the parser of the command line. Tests give it the commands that messages advise.
+pub fn parser() -> clap::Command {
+    help::command()
+}
+
 fn parse() -> Result<args::Args, clap::Error> {
     let matches = help::command().try_get_matches().map_err(correct_tip)?;
     let mut args = args::Args::from_arg_matches(&matches)?;

@@ -1,5 +1,10 @@
 //! Following the commands that messages advise, where no other test provokes the message.
 
+pub(crate) mod containers;
+pub(crate) mod machine;
+pub(crate) mod repairs;
+pub(crate) mod workloads;
+
 use std::fs;
 
 use rustix::process::Signal;
@@ -16,7 +21,7 @@ tests! {
     a_mistyped_name_leads_to_the_list_of_names: [],
     an_empty_cluster_leads_to_its_first_workloads: [],
     a_client_without_credentials_is_led_to_them: [],
-    a_member_is_added_and_removed_by_following_the_messages: [Members(2)],
+    a_member_is_added_and_removed_by_following_the_messages: [Kubectl, Members(2)],
     a_cargo_project_is_run_with_dev_instead_of_run: [WasmTargets],
     a_database_is_taken_along_to_another_account_as_the_error_advises: [],
     a_pod_starts_after_each_step_that_why_advises: [Kubectl],
@@ -26,6 +31,8 @@ tests! {
 }
 
 const IMAGE: &str = "localhost:1/idle:1";
+/// How many Secrets the removal of a member names.
+const SECRETS_SHOWN: usize = 40;
 
 fn coracle(user: &User, line: &str) -> CommandOutput {
     user.coracle(&line.split(' ').collect::<Vec<_>>())
@@ -55,14 +62,25 @@ fn without_a_node() -> Cluster {
 fn a_mistyped_name_leads_to_the_list_of_names() {
     let cluster = without_a_node();
     let error = |line: &str| coracle(&cluster, line).fails();
-    for advice in [
-        Advice::at(&error("delete web"), "was not found; `coracle list"),
-        Advice::at(&error("token revoke abcdef"), "; `coracle token list"),
-        Advice::at(&error("volume purge a --yes"), "no kept files have the ID"),
-        Advice::at(&error("members transfer-leader 9"), "no such member;"),
-    ] {
-        advice.run(&cluster).ok();
-    }
+    cluster.create_deployment("shop", IMAGE);
+    coracle(&cluster, "token create --description laptop").ok();
+    let check = |advice: Advice, name: &str| {
+        let list = advice.run(&cluster).ok();
+        assert!(list.contains(name), "{list}");
+    };
+    let unknown = error("delete web");
+    check(Advice::at(&unknown, "was not found; `coracle list"), "shop");
+    let unknown = error("token revoke abcdef");
+    check(Advice::at(&unknown, "; `coracle token list"), "laptop");
+    let unknown = error("members transfer-leader 9");
+    check(Advice::at(&unknown, "no such member;"), "desk");
+    let unknown = error("members remove table");
+    check(Advice::at(&unknown, "no member is named"), "desk");
+    let unknown = error("kubeconfig --server table");
+    check(Advice::at(&unknown, "no member is named"), "desk");
+    let unknown = error("volume purge a --yes");
+    let kept = Advice::at(&unknown, "no kept files have the ID");
+    kept.run(&cluster).ok();
 }
 
 fn an_empty_cluster_leads_to_its_first_workloads() {
@@ -113,8 +131,12 @@ fn a_member_is_added_and_removed_by_following_the_messages() {
     let join = format!("join {} --data-dir data", a.address());
     let error = coracle(&User::new(), &join).fails();
     let token = Advice::at(&error, "get a token with").run(&a).ok();
-    let _b = a.joined(token.trim(), &["--name", "b"]);
+    let mut b = a.joined(token.trim(), &["--name", "b"]);
     local_claim(&a, "notes", "b");
+    local_claim(&a, "drafts", "b");
+    for number in 0..=SECRETS_SHOWN {
+        a.create(&format!("secret/login-{number}"), json!({}));
+    }
 
     let warning = coracle(&a, "members remove b").fails();
     Advice::at(&warning, "move each one first")
@@ -124,8 +146,22 @@ fn a_member_is_added_and_removed_by_following_the_messages() {
         .run(&a)
         .ok();
     let removal = coracle(&a, "members remove b --yes");
+    let secrets = Advice::at(&removal.stderr, " more: kubectl get secrets");
+    let secrets = secrets.run(&a).ok();
+    assert_eq!(secrets.matches("login-").count(), SECRETS_SHOWN + 1);
+    let delete = Advice::awaited(|| why(&a, "pvc/drafts"), "Only if you have no backup");
+    delete.run(&a).ok();
+    a.until_gone("pvc/drafts");
+    b.wait_for_exit();
+    let delete = Advice::at(&b.output(), "delete its data: `coracle down");
+    delete.with("--yes").run(&b).ok();
+    assert!(!b.data_dir().exists());
+
     let replace = Advice::at(&removal.stderr, "If it is lost or no longer yours");
     let replaced = replace.with("--yes").run(&a).ok();
+    let print = Advice::at(&replaced, "` on a member prints a new one");
+    a.write("copy", &print.run(&a).ok());
+    coracle(&a, "list --kubeconfig copy").ok();
     let add_user = Advice::at(&replaced, "Run `coracle user add");
     add_user.with("jane").run(&a).ok();
     let save = Advice::at(&replaced, "Backups get a new key too");
@@ -156,6 +192,12 @@ fn a_cargo_project_is_run_with_dev_instead_of_run() {
     let dev = Dev::in_project(&cluster, &[]);
     until_contains("listening", || dev.output());
     dev.leaves_nothing_after(Signal::INT);
+
+    let mut build = Advice::at(&error, "in its directory, or build it with").command(&cluster);
+    build.current_dir(cluster.path("project"));
+    build.env_remove("CARGO_TARGET_DIR");
+    finish(build).ok();
+    coracle(&cluster, "run project/target/wasm32-wasip2/debug/idle.wasm").ok();
 }
 
 fn a_database_is_taken_along_to_another_account_as_the_error_advises() {
@@ -301,4 +343,11 @@ fn an_administrator_shares_a_host_and_grants_a_role_as_advised() {
     let grant = grant.with("jane --clusterrole view --user jane");
     grant.run(&cluster).ok();
     coracle(&cluster, "list --kubeconfig jane.kubeconfig").ok();
+
+    let create = "create configmap own --kubeconfig jane.kubeconfig";
+    cluster.kubectl_fails(create);
+    let grant = Advice::at(&added, "grants one everywhere, and");
+    let grant = grant.with("jane --clusterrole edit --user jane");
+    grant.run(&cluster).ok();
+    cluster.kubectl(create);
 }

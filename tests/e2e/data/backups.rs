@@ -527,6 +527,18 @@ fn a_claim_that_waits_for_its_restore_is_missing_from_a_backup_instead_of_empty(
         let restore = format!("volume restore {name} --from a.backup");
         check_has(&run(&cluster, &restore).fails(), "has no files");
     }
+
+    // A new schedule finds the incomplete backup of an earlier one, but not its reason.
+    fs::create_dir(cluster.path("nas")).unwrap();
+    run(&cluster, "settings --backup-dir nas").ok();
+    until_status_has(&cluster, "it lacks the claim");
+    run(&cluster, "settings --backup-dir none").ok();
+    run(&cluster, "settings --backup-dir nas").ok();
+    let status = || run(&cluster, "status").reported();
+    let inspect = Advice::awaited(status, "it is incomplete; `coracle snapshot inspect");
+    let file = fs::read_dir(cluster.path("nas")).unwrap().next().unwrap();
+    let inspect = inspect.with(&file.unwrap().path().display().to_string());
+    check_has(&inspect.run(&cluster).ok(), "claim default/local: it was");
 }
 
 fn a_command_fails_if_its_output_is_lost_but_not_if_its_reader_has_left() {

@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 use serde_json::Value;
 
+use crate::data::kept_files::until_kept;
 use crate::harness::{Advice, Cluster, Notes, Options, eventually, finish, machines};
 use crate::tests;
 
@@ -14,6 +16,7 @@ tests! {
     a_claim_whose_conversion_fails_stays_local_and_can_be_converted_later: [WasmTargets],
     a_backup_restores_a_replicated_claim_or_the_whole_cluster: [WasmTargets],
     a_database_whose_only_copy_is_damaged_is_exported_without_its_cluster: [Python("sqlite3"), Program("tar")],
+    a_deleted_database_whose_kept_copy_is_damaged_is_exported_as_its_restore_advises: [Python("sqlite3"), Program("tar")],
 }
 
 fn one() -> Cluster {
@@ -60,7 +63,7 @@ fn a_claim_whose_conversion_fails_stays_local_and_can_be_converted_later() {
         "for n in $(seq 16); do mkdir {0} && cd {0}; done",
         "d".repeat(200)
     );
-    let mut shell = std::process::Command::new("sh");
+    let mut shell = Command::new("sh");
     shell.args(["-c", &deep]).current_dir(directory(&a));
     assert!(shell.status().unwrap().success());
 
@@ -128,7 +131,7 @@ fn exported_items(cluster: &Cluster, archive: &str) -> String {
     let query = "import sqlite3; \
         print(sqlite3.connect('files/database.sqlite').execute('SELECT * FROM items').fetchall())";
     let script = r#"rm -rf files; tar -xf "$0"; python3 -c "$1""#;
-    let mut shell = std::process::Command::new("sh");
+    let mut shell = Command::new("sh");
     shell
         .args(["-ec", script, archive, query])
         .current_dir(cluster.directory());
@@ -163,8 +166,12 @@ fn a_database_whose_only_copy_is_damaged_is_exported_without_its_cluster() {
     a.start(&[]);
     let why = || a.coracle(&["why", "pvc/orders"]).stdout;
     let advice = Advice::awaited(why, "and save the files there");
+    let logged = Advice::awaited(|| a.output(), "if it has another; otherwise");
     a.kill();
 
+    let logged = logged.with(&format!("orders {data_dir} -o logged.tar"));
+    logged.run(&a).ok();
+    assert_eq!(exported_items(&a, "logged.tar"), "[('tea',)]\n");
     advice.with(&data_dir).run(&a).ok();
     assert_eq!(exported_items(&a, "files.tar"), "[('tea',)]\n");
     assert!(export(&a, "files.tar").fails().contains("already exists"));
@@ -175,4 +182,28 @@ fn a_database_whose_only_copy_is_damaged_is_exported_without_its_cluster() {
     let said = export(&a, "part.tar").fails();
     assert!(said.contains("all later changes"), "{said}");
     assert_eq!(exported_items(&a, "part.tar"), "[('tea',)]\n");
+}
+
+fn a_deleted_database_whose_kept_copy_is_damaged_is_exported_as_its_restore_advises() {
+    let a = one();
+    a.apply(DATABASE);
+    let sql = "CREATE TABLE items AS SELECT 'tea' AS name";
+    a.coracle(&["sql", "pvc/orders", sql]).ok();
+    a.delete("pvc/orders");
+    let id = until_kept(&a, "default/orders", 1).remove(0);
+    let mut find = Command::new("find");
+    find.arg(a.data_dir());
+    find.args(["-path", &format!("*{id}*/raft.log")]);
+    let log = PathBuf::from(finish(find).ok().trim());
+    let bytes = fs::read(&log).unwrap();
+    let last_written = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+    fs::write(&log, &bytes[..=last_written]).unwrap();
+
+    let error = a.coracle(&["volume", "restore", "orders"]).fails();
+    let export = Advice::at(&error, "is damaged; `coracle volume export");
+    let copy = log.parent().unwrap().display();
+    // The exit code says that the end of the log is missing.
+    let said = export.with(&format!("{copy} -o left.tar")).run(&a).fails();
+    assert!(said.contains("the archive is saved"), "{said}");
+    assert_eq!(exported_items(&a, "left.tar"), "[('tea',)]\n");
 }

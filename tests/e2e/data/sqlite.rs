@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, User, eventually, test_guest};
+use crate::harness::{Advice, Cluster, User, eventually, test_guest};
 use crate::membership::workers::worker;
 use crate::tests;
 
@@ -178,13 +178,13 @@ fn a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import() 
 
     let sql = |option: &str, file: &str| cluster.coracle(&["sql", "pod/app", option, file]);
     sql("--export", "saved.db").ok();
-    assert!(
-        sql("--import=saved.db", "--yes")
-            .fails()
-            .contains("is being deleted")
-    );
+    let refusal = sql("--import=saved.db", "--yes").fails();
     cluster.write("other.db-wal", "the commits of another database");
     assert!(sql("--export", "other.db").fails().contains("other.db-wal"));
+
+    let cancel = Advice::at(&refusal, "is being deleted; keep it with");
+    cancel.with(&cluster.names("pvc")[0]).run(&cluster).ok();
+    sql("--import=saved.db", "--yes").ok();
 }
 
 fn a_new_constraint_prints_no_table() {
@@ -363,11 +363,11 @@ fn a_database_is_restored_only_from_a_directory_that_has_its_file() {
     sql("CREATE TABLE t AS SELECT 'tea' AS a").ok();
 
     sql("--export=files/orders.db").ok();
-    assert!(
-        restore()
-            .fails()
-            .contains("no SQLite file named database.sqlite")
-    );
+    let import = Advice::at(&restore().fails(), "no SQLite file named database.sqlite");
+    sql("DROP TABLE t").ok();
+    let import = import.with("files/orders.db pvc/orders");
+    import.run(&cluster).ok();
+    assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\ntea");
 
     sql("--export=files/database.sqlite").ok();
     sql("DROP TABLE t").ok();

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::harness::{Cluster, CommandOutput, Docker, IMAGE, Options, eventually, finish, program};
+use crate::harness::{Advice, Cluster, CommandOutput, Docker, IMAGE, Options, eventually, finish, program};
 use crate::tests;
 
 tests! {
@@ -96,7 +96,9 @@ fn run_keeps_an_images_volume_whether_or_not_an_option_names_it() {
     coracle(&cluster, &format!("{run} -e ROW=two --volume /srv/db")).ok();
     until_rows_are(&cluster, "seed one two");
     let deleted = coracle(&cluster, "delete kept");
-    assert!(deleted.stderr.contains("delete pvc/kept-"), "{deleted:?}");
+    let delete = Advice::at(&deleted.stderr, "keeps its files. Delete them with");
+    delete.run(&cluster).ok();
+    cluster.until_gone(delete.arguments()[1]);
 }
 
 fn a_manifest_that_does_not_mount_an_images_volume_gets_a_warning() {
@@ -151,14 +153,30 @@ fn a_project_is_refused_while_something_else_may_write_to_its_data() {
     start(&format!("--restart always -v {}:/old", files.display()));
     check_refusal(&cluster, APPLY, &format!("the container {name} writes to"));
     docker.run(&["stop", "-t", "0", name]).ok();
-    check_refusal(&cluster, APPLY, "starts again at boot");
-    docker.run(&["rm", name]).ok();
+    let error = coracle(&cluster, APPLY).fails();
+    assert!(error.contains("starts again at boot"), "{error}");
+    for step in Advice::at(&error, "remove it with: docker stop").steps() {
+        step.run(&cluster).ok();
+    }
 
-    start(&format!(
-        "-v /data -l com.docker.compose.project={name} -l com.docker.compose.service=db"
-    ));
-    check_refusal(&cluster, APPLY, "Docker Compose still runs this project");
-    docker.run(&["rm", "-fv", name]).ok();
+    let labels = [&format!("project={name}"), "service=db", "oneoff=False", "config-hash=1"]
+        .map(|label| format!("-l com.docker.compose.{label}"))
+        .join(" ");
+    start(&format!("-v /data --restart always --stop-timeout 0 {labels}"));
+    let error = coracle(&cluster, APPLY).fails();
+    assert!(error.contains("Compose still runs this project"), "{error}");
+    for step in [
+        Advice::at(&error, "To keep an anonymous one, use"),
+        Advice::at(&error, "` and `docker stop"),
+    ] {
+        step.with(name).run(&cluster).ok();
+    }
+    coracle(&cluster, "apply -f compose.yaml --dry-run").ok();
+    docker.run(&["start", name]).ok();
+    let error = coracle(&cluster, APPLY).fails();
+    let down = Advice::at(&error, "remove it with: docker compose");
+    // The option removes the anonymous volume, which nothing else would.
+    down.with("--volumes").run(&cluster).ok();
     assert!(!cluster.names("namespaces").contains(name));
 
     // Its own pod is no obstacle the second time, unlike for a second copy such as that of `dev`.

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::docker::containers::{PODS, container, create, is_ready, logs, phase, pod, wait};
-use crate::harness::{Cluster, Docker, Engine, Guest, Options, User, eventually};
+use crate::harness::{Advice, Cluster, Docker, Engine, Guest, Options, User, eventually};
 use crate::tests;
 
 tests! {
@@ -203,7 +203,8 @@ fn clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster() {
 fn without_the_host_network_an_engine_in_another_network_serves_no_ports() {
     let engine = Engine::new(None);
     let docker = Docker::at(&engine.host());
-    let cluster = Cluster::with(&Options {
+    let system_wide = Docker::new();
+    let mut cluster = Cluster::with(&Options {
         arguments: &["--name", &docker.node, "--docker", docker.socket()],
         memory: true,
         ..Options::default()
@@ -214,10 +215,7 @@ fn without_the_host_network_an_engine_in_another_network_serves_no_ports() {
           containers: [{name: main, image: 'coracle.test/busybox:1', command: [sleep, '100000']}]}}",
     );
     let ran = cluster.coracle(&["apply", "-f", "pod.yaml", "--wait", "1m"]);
-    assert!(
-        ran.stderr.contains("the Engine has its own network"),
-        "{ran:?}"
-    );
+    let up = Advice::at(&ran.stderr, "use a system-wide Engine");
     ran.ok();
 
     cluster.patch("pod/web", json!({"metadata": {"labels": {"app": "web"}}}));
@@ -245,4 +243,13 @@ fn without_the_host_network_an_engine_in_another_network_serves_no_ports() {
             .to_string()
             .contains("the Engine has its own network")
     });
+
+    cluster.signal("INT");
+    let options = format!("--name {} --listen {}:0", system_wide.node, cluster.ip());
+    up.with(&options).start(&mut cluster);
+    create(
+        &cluster,
+        &pod("server", "exec sleep 100000", &json!({}), &ports),
+    );
+    cluster.until_ready("pod/server");
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use serde_json::{Value, json};
 
 use super::container_data::{APPLY, check_refusal, cluster_on, coracle, until_rows_are};
-use crate::harness::{Cluster, Docker, IMAGE, Registry, eventually};
+use crate::harness::{Advice, Cluster, Docker, IMAGE, Registry, eventually};
 use crate::tests;
 
 tests! {
@@ -95,11 +95,12 @@ fn an_imported_directory_pins_nothing_and_its_original_stays() {
     fs::set_permissions(cluster.path("db/rows"), fs::Permissions::from_mode(0o666)).unwrap();
     write_database(&cluster, &image, "./db", "one", json!({}));
     let applied = coracle(&cluster, APPLY);
-    assert!(applied.stderr.contains(" --import ./db"), "{applied:?}");
+    let import = Advice::at(&applied.stderr, "This command copies them into replicated");
+    assert!(import.arguments().ends_with(&["--import", "./db"]));
     until_rows_are(&cluster, "years one");
 
     write_database(&cluster, &image, "./db", "two", json!({}));
-    coracle(&cluster, &format!("{APPLY} --import ./db")).ok();
+    import.run(&cluster).ok();
     until_rows_are(&cluster, "years one two");
     let again = coracle(&cluster, APPLY).ok();
     assert!(again.contains("deployment.apps/db unchanged"), "{again}");
@@ -113,7 +114,13 @@ fn an_imported_directory_pins_nothing_and_its_original_stays() {
     );
 
     write_database(&cluster, &image, "./other", "three", json!({}));
-    check_refusal(&cluster, APPLY, "instead of its files in the claim");
+    let error = coracle(&cluster, APPLY).fails();
+    let delete = Advice::at(&error, "Use the path that was imported");
+    delete.with("compose.yaml").run(&cluster).ok();
+    fs::create_dir(cluster.path("other")).unwrap();
+    fs::set_permissions(cluster.path("other"), fs::Permissions::from_mode(0o777)).unwrap();
+    coracle(&cluster, APPLY).ok();
+    until_rows_are(&cluster, "three");
     coracle(&cluster, "delete -f compose.yaml").ok();
 }
 
@@ -168,7 +175,11 @@ fn only_a_command_changes_the_version_behind_a_tag() {
     assert_eq!(image, image_of("wiki"));
 
     docker.run(&["tag", &first, &name]).ok();
-    check_refusal(&cluster, APPLY, "older than the one that runs");
+    let error = coracle(&cluster, APPLY).fails();
+    let pull = Advice::at(&error, "is older than the one that runs");
+    pull.run(&cluster).ok();
+    coracle(&cluster, APPLY).ok();
+    assert_eq!(image_of("wiki"), image);
 }
 
 fn a_project_in_an_equally_named_directory_is_refused() {

@@ -31,7 +31,7 @@ spec: {terminationGracePeriodSeconds: 1, containers: [
 ";
 
 /// Returns a command for the binary with all of root's capabilities except those for the network.
-pub(super) fn unprivileged(cluster: &Cluster) -> Command {
+pub(crate) fn unprivileged(cluster: &Cluster) -> Command {
     let program = program(cluster.directory());
     let dropped = "-net_admin,-net_bind_service";
     let mut command = Command::new("setpriv");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{
+use crate::harness::{Advice, 
     Cluster, Embedded, User, eventually, eventually_within, python_component, wasi3_service,
 };
 use crate::tests;
@@ -351,16 +351,18 @@ fn why_quotes_a_panic_of_a_handler() {
         500
     );
     let cause = "The handler of container web fails after it prints: asked to (a panic at ";
-    eventually("`why` quotes the panic", || {
+    let explanation = eventually("`why` quotes the panic", || {
         let explanation = cluster.coracle(&["why", "pod/web"]).stdout;
         // The directory in the panic's location depends on where the repository is checked out.
         let location = explanation
             .strip_prefix(cause)
             .and_then(|rest| rest.lines().next());
         if location.is_some_and(|location| location.contains("service.rs:")) {
-            Ok(())
+            Ok(explanation)
         } else {
             Err(explanation)
         }
     });
+    let logs = Advice::at(&explanation, "it has each failure with its backtrace");
+    assert!(logs.run(&cluster).ok().contains("service.rs:"));
 }

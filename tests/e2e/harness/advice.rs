@@ -1,13 +1,13 @@
 //! Runs a command as a message has printed it.
 //!
-//! A test selects the command by some words that come before its end. They must be a string
+//! A test selects the command by some words that touch it or come before it. They must be a string
 //! literal that the product's source has as well, because `tests/meta/advice.rs` learns from them
 //! which commands are followed.
 
 use std::process::Command;
 
 use super::commands::{command_at, commands_in};
-use super::{CommandOutput, User, eventually, finish};
+use super::{Cluster, CommandOutput, DOCKER_HOST, User, eventually, finish, program};
 
 /// One command of a message, split into words as a shell would split it.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ impl Advice {
         Some(Self { words })
     }
 
-    /// Returns the command in which `words` end, or else the next one after them.
+    /// Returns the last command that `words` touch, or else the next one after them.
     #[track_caller]
     pub(crate) fn at(message: &str, words: &str) -> Self {
         Self::find(message, words)
@@ -63,19 +63,39 @@ impl Advice {
         self
     }
 
+    /// Splits a line of the form `FIRST && SECOND` into its commands.
+    pub(crate) fn steps(&self) -> Vec<Self> {
+        let steps = self.words.split(|word| word == "&&");
+        steps.map(<[_]>::to_vec).map(|words| Self { words }).collect()
+    }
+
     /// Returns the words after the program's name.
     pub(crate) fn arguments(&self) -> Vec<&str> {
         self.words[1..].iter().map(String::as_str).collect()
     }
 
-    /// Returns the command for the test to start itself.
+    /// Returns the command for the test to start itself. A test of `sudo` must require root.
     #[track_caller]
     pub(crate) fn command(&self, user: &User) -> Command {
-        match self.words[0].as_str() {
-            "coracle" => user.coracle_command(&self.arguments()),
-            "kubectl" => user.kubectl_command(&self.arguments()),
-            other => panic!("the harness does not run {other}"),
-        }
+        let all = self.arguments();
+        let (program, arguments) = match (self.words[0].as_str(), &all[..]) {
+            ("coracle", _) => return user.coracle_command(&all),
+            ("kubectl", _) => return user.kubectl_command(&all),
+            ("sudo", [program, arguments @ ..]) => (*program, arguments),
+            // `Need::Compose` stands for this program, and not for the plugin.
+            ("docker", ["compose", arguments @ ..]) => ("docker-compose", arguments),
+            other => other,
+        };
+        let mut command = Command::new(program);
+        command.args(arguments).current_dir(user.directory());
+        command.env("DOCKER_HOST", DOCKER_HOST);
+        command
+    }
+
+    /// Runs a `coracle up` as the process of `cluster`, which adds the paths of its own files.
+    #[track_caller]
+    pub(crate) fn start(&self, cluster: &mut Cluster) {
+        cluster.run_program(program(cluster.directory()), &self.arguments());
     }
 
     #[track_caller]

@@ -8,7 +8,7 @@ const PROGRAMS: &[&str] = &[
     "coracle",
     "docker",
     "echo",
-    "ip",
+    "ip route",
     "journalctl",
     "kubectl",
     "rustup",
@@ -40,8 +40,12 @@ pub(crate) fn commands_in(message: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// Returns the index of the first command that ends after the first occurrence of `words`.
+/// Returns the index of the last command that the first occurrence of `words` touches, or else of
+/// the next command.
 pub(crate) fn command_at(message: &str, commands: &[Range<usize>], words: &str) -> Option<usize> {
-    let end = message.find(words)? + words.len();
-    commands.iter().position(|command| command.end >= end)
+    let start = message.find(words)?;
+    let end = start + words.len();
+    let is_touched = |command: &Range<usize>| command.start < end && command.end >= start;
+    let next = || commands.iter().position(|command| command.start >= end);
+    commands.iter().rposition(is_touched).or_else(next)
 }

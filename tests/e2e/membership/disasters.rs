@@ -264,20 +264,10 @@ fn a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_
     let mut shed = worker(&a, "shed");
     let photos = Notes::start(&a, "photos", "shed");
     photos.add(&a, "monday");
-    let recover = |machine: &mut Cluster| {
-        machine.signal("INT");
-        machine
-            .coracle(&[
-                "recover",
-                "--force-new-cluster",
-                "--yes",
-                "--data-dir",
-                "data",
-            ])
-            .ok();
-        machine.start(&[]);
-    };
-    recover(&mut laptop);
+    laptop.signal("INT");
+    let recover = "recover --force-new-cluster --yes --data-dir data";
+    laptop.coracle(&recover.split(' ').collect::<Vec<_>>()).ok();
+    laptop.start(&[]);
     until_printed(&shed, "this worker stays with");
 
     // The worker remembers this across a restart.
@@ -286,6 +276,7 @@ fn a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_
     shed.kill();
     shed.begin(program(shed.directory()), &["up"]);
     until_printed(&shed, "this worker does not follow laptop");
+    let again = Advice::at(&shed.output(), "or, if they are lost for good, run");
     a.begin(program(a.directory()), &["up"]);
     b.start(&[]);
     a.until_up();
@@ -295,7 +286,10 @@ fn a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_
     // If quorum is lost after all, the worker joins the recommended second recovery.
     a.kill();
     b.kill();
-    recover(&mut laptop);
+    laptop.signal("INT");
+    let again = again.with("--yes --data-dir data");
+    again.run(&laptop).ok();
+    laptop.start(&[]);
     laptop.delete("pod/photos-0");
     photos.until_served(&laptop, &["monday"]);
 }

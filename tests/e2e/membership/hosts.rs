@@ -340,7 +340,7 @@ fn machines_that_move_to_another_network_find_each_other() {
 }
 
 fn machines_that_find_no_peer_can_be_given_an_address() {
-    let machines = Machines::up();
+    let mut machines = Machines::up();
     for host in 0..3 {
         // Many office and hotel networks do not carry multicast.
         machines
@@ -354,6 +354,11 @@ fn machines_that_find_no_peer_can_be_given_an_address() {
             .ok();
         machines.hosts.move_to(host, &elsewhere(host));
     }
+    // The third machine starts at its new address, while the others have kept running.
+    let third = &mut machines.members[2];
+    third.kill();
+    let program = crate::harness::program(third.directory());
+    third.begin(machines.hosts.on(2, &program), &["up"]);
     let join = |host: usize, address: &str| {
         machines.hosts.run_on(
             host,
@@ -380,11 +385,14 @@ fn machines_that_find_no_peer_can_be_given_an_address() {
             .contains("host-1")
     );
     machines.write_through(0, "two-are-enough");
-    assert!(
-        join(2, &format!("{}:6443", elsewhere(0)))
-            .ok()
-            .contains("host-0")
-    );
+    let third = &machines.members[2];
+    let follow = |advice: &Advice| machines.hosts.run_on(2, third, &advice.arguments()).ok();
+    let join = Advice::awaited(|| third.output(), "run here with any member's address")
+        .fill("ADDRESS:PORT", &format!("{}:6443", elsewhere(0)))
+        .with("--data-dir data");
+    let found = follow(&join);
+    assert!(found.contains("host-0"), "{found}");
+    machines.members[2].until_up();
     eventually(
         "the third member discovers the second through the first",
         || {

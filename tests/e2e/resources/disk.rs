@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::command_line::develop::until_contains;
 use crate::data::kept_files::{create_claim, local_claim, until_kept};
-use crate::harness::{Cluster, Notes, Options, eventually, finish, machines, program};
+use crate::harness::{Advice, Cluster, Notes, Options, eventually, finish, machines, program};
 use crate::tests;
 
 tests! {
@@ -340,7 +340,8 @@ fn a_restore_costs_no_claim_on_another_node_its_only_copy() {
     let disk = SmallDisk::over(&a.data_dir());
     a.start(&["--name", "a", "--listen", &format!("{}:0", a.ip())]);
     let _b = a.joined(&machines::token(&a), &["--name", "b"]);
-    fs::write(local_claim(&a, "only", "a").join("note"), "tea").unwrap();
+    let only = local_claim(&a, "only", "a");
+    fs::write(only.join("film"), vec![1; 8 << 20]).unwrap();
     a.delete("pvc/only");
     until_kept(&a, "default/only", 1);
     fs::create_dir(a.path("files")).unwrap();
@@ -363,9 +364,12 @@ fn a_restore_costs_no_claim_on_another_node_its_only_copy() {
         refusal.contains("the node a has room for these"),
         "{refusal}"
     );
-    until_kept(&a, "default/only", 1);
+    let id = until_kept(&a, "default/only", 1).remove(0);
 
-    disk.free();
+    let list = Advice::at(&refusal, "free some space, or choose among").run(&a);
+    assert!(list.ok().contains(&id));
+    let purge = Advice::at(&refusal, "` with `coracle volume purge");
+    purge.with(&format!("{id} --yes")).run(&a).ok();
     a.coracle(&restore).ok();
 }
 

@@ -453,6 +453,13 @@ fn an_unknown_flag_stops_the_start_and_the_suite_learns_why() {
         .args(again.arguments());
     finish(command).ok();
     suite.start(&["--oidc-client-id=suite"]);
+
+    let mut asking = Command::new(suite.assets.join("kube-apiserver"));
+    asking.arg("--help");
+    let help = Advice::at(&finish(asking).ok(), "stands in for this program; see");
+    let mut command = program(suite.home.path());
+    command.args(help.arguments());
+    assert!(finish(command).ok().contains("--ignore-flag"));
 }
 
 fn the_directory_replaces_only_its_own_programs() {

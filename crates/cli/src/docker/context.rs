@@ -9,7 +9,7 @@ const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 /// An Engine that is reached over the network.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "`docker` uses the Engine at {0}, but a node needs a Unix socket; choose one with `docker context use` or --docker SOCKET"
+    "`docker` uses the Engine at {0}, but a node needs a Unix socket; name one with --docker SOCKET, or unset DOCKER_HOST and choose one with `docker context use`"
 )]
 pub(crate) struct RemoteEngine(String);
 

@@ -122,7 +122,7 @@ impl Worker {
         let name = self.network.peer_table.name(recovered);
         tracing::warn!(
             "this worker does not follow {name}, because its own cluster had a majority after {name} was recovered; \
-             start that cluster's voters, or, if they are lost for good, run `coracle recover` on {name} again"
+             start that cluster's voters, or, if they are lost for good, run `coracle recover --force-new-cluster` on {name} again"
         );
     }
 

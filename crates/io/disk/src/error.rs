@@ -149,7 +149,7 @@ impl fmt::Display for Remedy {
             Self::Replace => f.write_str(
                 "keep this directory, which has the volumes; if the other members have a majority, remove this one \
                  (`coracle members remove`), join under the same name with an empty directory, and move the contents of \
-                 `volumes` there; otherwise run `coracle recover` on another member, \
+                 `volumes` there; otherwise run `coracle recover --force-new-cluster` on another member, \
                  or, if there is none, restore a backup (`coracle snapshot restore`), which lacks later writes",
             ),
             Self::Recover => f.write_str(

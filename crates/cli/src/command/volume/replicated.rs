@@ -302,6 +302,10 @@ impl Removal {
         if !claims::warn(&heading, &self.to_release) {
             return Ok(());
         }
+        // The annotation outlasts this command if that is interrupted, or fails in any later step.
+        note(&format!(
+            "To let it have copies again if it stays: kubectl annotate node {node} {RELEASE_COPIES}-"
+        ));
         let path = format!("{NODES}/{}", encode(node));
         let patch = json!({"metadata": {"annotations": {RELEASE_COPIES: "true"}}});
         connection.json(Method::PATCH, &path, MERGE, &patch).await?;
@@ -320,7 +324,7 @@ impl Removal {
         if let Some(title) = left {
             bail!(
                 "the member was not removed, because {node} still has a copy of {title}; see the claim's Events, \
-                 and run this command again, or keep the member: kubectl annotate node {node} {RELEASE_COPIES}-"
+                 and run this command again"
             );
         }
         Ok(())

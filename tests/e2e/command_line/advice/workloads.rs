@@ -1,0 +1,145 @@
+//! Advice about workloads: what `why` suggests, and what Compose projects are told.
+
+use std::net::UdpSocket;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::{IMAGE, coracle, why, with_idle_image};
+use crate::command_line::develop::until_contains;
+use crate::data::kept_files::local_claim;
+use crate::harness::{Advice, Cluster, Guest, eventually, finish};
+use crate::tests;
+
+tests! {
+    what_is_missing_is_looked_up_as_why_advises: [Kubectl],
+    the_cause_of_a_failure_is_read_as_advised: [Kubectl],
+    a_service_is_corrected_as_why_advises: [Kubectl],
+    a_compose_project_is_listed_read_and_cleaned_up_as_advised: [Compose],
+    the_name_servers_of_a_compose_project_move_to_the_member_as_advised: [Compose, Program("dig")],
+}
+
+fn create_claim(cluster: &Cluster, name: &str, mut spec: Value) {
+    spec["accessModes"] = json!(["ReadWriteOnce"]);
+    spec["resources"] = json!({"requests": {"storage": "16Mi"}});
+    cluster.create(&format!("pvc/{name}"), json!({"spec": spec}));
+}
+
+fn what_is_missing_is_looked_up_as_why_advises() {
+    let cluster = with_idle_image();
+    let check = |advice: Advice, part: &str| {
+        let found = advice.run(&cluster).ok();
+        assert!(found.contains(part), "{found}");
+    };
+    let node = &cluster.names("nodes")[0];
+    local_claim(&cluster, "notes", node);
+    create_claim(&cluster, "a", json!({"volumeName": "absent"}));
+    create_claim(&cluster, "b", json!({"storageClassName": "absent"}));
+    let resources = json!({"requests": {"cpu": "1000"}});
+    let container = json!({"name": "main", "image": IMAGE, "resources": resources});
+    cluster.create("pod/large", json!({"spec": {"containers": [container]}}));
+
+    let explain = || why(&cluster, "pvc/a");
+    let volumes = Advice::awaited(explain, "Create the volume, or use an existing one");
+    check(volumes, "default/notes");
+    let explain = || why(&cluster, "pvc/b");
+    let classes = Advice::awaited(explain, "Recreate the claim with an existing class");
+    check(classes, "replicated");
+    let explain = || why(&cluster, "pod/large");
+    let nodes = Advice::awaited(explain, "Lower the request, stop other pods");
+    check(nodes, "Allocatable");
+}
+
+fn the_cause_of_a_failure_is_read_as_advised() {
+    let cluster = Cluster::up();
+    cluster.import(IMAGE, &Guest::new().print("no database\n").exit(1).wat());
+    cluster.create_pod("web", IMAGE, json!({"restartPolicy": "Never"}));
+    until_contains("no database", || why(&cluster, "pod/web"));
+    let error = coracle(&cluster, "logs web --since 1h").fails();
+    let logs = Advice::at(&error, "` has more options").with("web --since 1h");
+    assert_eq!(logs.run(&cluster).ok(), "no database\n");
+
+    // No node reports on this pod, so its status is what the test writes.
+    cluster.create_pod("odd", IMAGE, json!({"nodeName": "absent"}));
+    let status = json!({"phase": "Failed", "message": "the cable was cut"});
+    cluster.patch("pod/odd/status", json!({"status": status}));
+    let whole = Advice::at(&why(&cluster, "pod/odd"), "Read the pod's whole status");
+    assert!(whole.run(&cluster).ok().contains("the cable was cut"));
+
+    cluster.patch("pod/odd/status", json!({"status": {"reason": "Evicted"}}));
+    let delete = Advice::at(&why(&cluster, "pod/odd"), "Fix the cause, then delete");
+    delete.run(&cluster).ok();
+    cluster.until_gone("pod/odd");
+}
+
+fn a_service_is_corrected_as_why_advises() {
+    let cluster = with_idle_image();
+    let container = json!({"name": "main", "image": IMAGE, "ports": [{"containerPort": 8080}]});
+    let pod = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [container]}});
+    cluster.create("pod/web", pod);
+    let spec = json!({"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8081}]});
+    cluster.create("service/web", json!({"spec": spec}));
+
+    let explain = || why(&cluster, "service/web");
+    let edit = Advice::awaited(explain, "Set targetPort to the port");
+    let mut command = edit.command(&cluster);
+    command.env("KUBE_EDITOR", "sed -i.old /targetPort/s/8081/8080/");
+    finish(command).ok();
+    assert!(!explain().contains("targetPort"));
+}
+
+fn a_compose_project_is_listed_read_and_cleaned_up_as_advised() {
+    let cluster = with_idle_image();
+    cluster.import("migrate:1", &Guest::new().print("migrated\n").exit(0).wat());
+    let after = json!({"migrate": {"condition": "service_completed_successfully"}});
+    let services = json!({
+        "migrate": {"image": "migrate:1", "logging": {"driver": "local"}},
+        "web": {"image": IMAGE, "depends_on": after, "volumes": ["data:/data"]},
+    });
+    let project = json!({"name": "shop", "services": services, "volumes": {"data": {}}});
+    cluster.write("compose.yaml", &project.to_string());
+    let apply = || {
+        let applied = coracle(&cluster, "apply -f compose.yaml --wait");
+        applied.stderr.clone() + &applied.ok()
+    };
+
+    let first = apply();
+    let list = Advice::at(&first, "List the services with").run(&cluster);
+    assert!(list.ok().contains("web"));
+    let logs = Advice::at(&first, "the node keeps the log, and").with("migrate -n shop");
+    assert_eq!(logs.run(&cluster).ok(), "migrated\n");
+
+    let job = "/apis/batch/v1/namespaces/shop/jobs/migrate";
+    let earlier = cluster.field(job, "/metadata/uid");
+    let delete = Advice::at(&apply(), "has completed, and runs again only after");
+    delete.run(&cluster).ok();
+    apply();
+    assert_ne!(cluster.field(job, "/metadata/uid"), earlier);
+
+    let deleted = coracle(&cluster, "delete -f compose.yaml");
+    let delete = Advice::at(&deleted.stderr, "keeps its files. Delete them with");
+    delete.run(&cluster).ok();
+    cluster.until_gone("/api/v1/namespaces/shop/persistentvolumeclaims/data");
+}
+
+fn the_name_servers_of_a_compose_project_move_to_the_member_as_advised() {
+    let mut cluster = Cluster::not_started();
+    let ip = cluster.ip();
+    let upstream = UdpSocket::bind((ip, 0)).unwrap();
+    let services = json!({"web": {"image": IMAGE, "dns": [ip]}, "db": {"image": IMAGE}});
+    let project = json!({"name": "shop", "services": services});
+    cluster.write("compose.yaml", &project.to_string());
+    let error = coracle(&cluster, "apply -f compose.yaml -o yaml").fails();
+
+    let up = Advice::at(&error, "these servers do not know the other services");
+    let address = upstream.local_addr().unwrap();
+    let up = up.with(&format!("{address} --listen {ip}:0 --dns {ip}:15353"));
+    up.start(&mut cluster);
+    upstream.set_nonblocking(true).unwrap();
+    eventually("the member asks that server", || {
+        let mut dig = Command::new("dig");
+        dig.args([&format!("@{ip}"), "-p15353", "+tries=1", "+time=1", "example.org"]);
+        finish(dig);
+        upstream.recv(&mut [0; 512])
+    });
+}
