@@ -211,7 +211,7 @@ replicate() {
 simulate() {
   cp "$TOP"/examples/bank/{app.yaml,images.txt} .
   ln -s "$builds" target
-  profiled simulate -f app.yaml --check job/verify --seeds $((scale / 5 + 1)) --accept-untested all
+  profiled simulate -f app.yaml --check job/verify --seeds $((scale / 5 + 1))
 }
 
 for part in deploy serve api replicate simulate; do

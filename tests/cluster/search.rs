@@ -451,7 +451,11 @@ fn a_search_that_could_prove_nothing_is_refused() {
 
 #[test]
 fn a_limit_on_the_runs_is_reported_and_must_leave_room_for_one() {
-    let limited = search(ownerless_key).max_runs(1).accept_untested("all");
+    // The only run has its fault in step 1.
+    let limited = search(ownerless_key)
+        .max_runs(1)
+        .accept_untested("skipped-runs")
+        .accept_untested("step/0");
     let summary = limited.run().unwrap();
     assert_eq!(summary.runs, 1);
     assert!(summary.to_string().contains("left out"), "{summary}");

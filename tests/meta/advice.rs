@@ -266,7 +266,8 @@ fn the_parser_accepts_every_advised_coracle_command() {
             // A message may end with an option, and leave its value to the user.
             let last = command.rsplit(' ').next().unwrap_or_default();
             let completed = last.starts_with('-').then(|| format!("{command} {{}}"));
-            let is_accepted = |line: &str| SAMPLES.iter().any(|it| parse(&filled(line, it)).is_ok());
+            let is_accepted =
+                |line: &str| SAMPLES.iter().any(|it| parse(&filled(line, it)).is_ok());
             if !is_accepted(command) && !completed.as_deref().is_some_and(is_accepted) {
                 let error = parse(&filled(command, SAMPLES[0])).unwrap_err();
                 wrong.push(format!("{}: {command}\n{error}", site.file));

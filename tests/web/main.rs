@@ -96,9 +96,7 @@ impl Variant {
             .image("provider:1", program("examples/provider")?);
         let own = manifest.replace("$BUG", self.bug.unwrap_or("none"));
         let manifest = format!("{own}---\n{}", include_str!("provider.yaml"));
-        // These runs count findings and false alarms. What they leave untested is neither.
-        let simulation = Simulation::new(cluster, manifest).accept_untested("all");
-        Ok(add_check(simulation))
+        Ok(add_check(Simulation::new(cluster, manifest)))
     }
 }
 
@@ -198,6 +196,10 @@ fn is_found(options: &Options, variant: &Variant) -> Result<bool> {
     let finding = match result {
         Ok(summary) => {
             println!("{name}: MISSED up to seed {}", summary.last_seed());
+            return Ok(false);
+        }
+        Err(SimulationError::Untested(summary)) => {
+            println!("{name}: MISSED: {summary}");
             return Ok(false);
         }
         Err(SimulationError::Bug(finding)) => finding,

@@ -20,7 +20,6 @@ use super::{INPUT, apply_key, ownerless_key, patch, reconciler, search, without_
 #[track_caller]
 fn survives_errors(search: Search) {
     let search = search.filter(|fault| fault.effect() == Effect::Error);
-    let search = search.accept_untested("inconclusive-runs");
     let summary = search.second_faults(0).run().unwrap();
     assert!(summary.runs > summary.void, "{summary}");
 }

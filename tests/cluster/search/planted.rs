@@ -477,7 +477,8 @@ fn a_replica_that_has_lost_its_lease_keeps_working() {
         .replicas(2)
         .filter(|fault| fault.effect() == Effect::ApiOutage)
         .max_runs(1)
-        .accept_untested("all")
+        .accept_untested("skipped-runs")
+        .accept_untested("step/2")
         .run()
         .unwrap();
 }
@@ -499,7 +500,6 @@ fn no_other_fault_finds_these_bugs() {
         (draws_a_password_at_each_start(), Effect::Restart),
     ];
     for (search, effect) in searches {
-        let search = search.accept_untested("inconclusive-runs");
         let result = search.filter(move |fault| fault.effect() != effect).run();
         assert!(result.is_ok(), "without {effect:?}: {result:?}");
     }
@@ -514,6 +514,5 @@ fn no_other_fault_finds_these_bugs() {
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn two_replicas_with_a_correct_election_survive_every_fault() {
     let search = elects_a_leader(WithoutLease::Exits).replicas(2);
-    let search = search.accept_untested("inconclusive-runs");
     search.threads(0).run().unwrap();
 }

@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
-use crate::harness::{Advice, Cluster, CommandOutput, Docker, IMAGE, Options, eventually, finish, program};
+use crate::harness::{
+    Advice, Cluster, CommandOutput, Docker, IMAGE, Options, eventually, finish, program,
+};
 use crate::tests;
 
 tests! {
@@ -159,10 +161,17 @@ fn a_project_is_refused_while_something_else_may_write_to_its_data() {
         step.run(&cluster).ok();
     }
 
-    let labels = [&format!("project={name}"), "service=db", "oneoff=False", "config-hash=1"]
-        .map(|label| format!("-l com.docker.compose.{label}"))
-        .join(" ");
-    start(&format!("-v /data --restart always --stop-timeout 0 {labels}"));
+    let labels = [
+        &format!("project={name}"),
+        "service=db",
+        "oneoff=False",
+        "config-hash=1",
+    ]
+    .map(|label| format!("-l com.docker.compose.{label}"))
+    .join(" ");
+    start(&format!(
+        "-v /data --restart always --stop-timeout 0 {labels}"
+    ));
     let error = coracle(&cluster, APPLY).fails();
     assert!(error.contains("Compose still runs this project"), "{error}");
     for step in [

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Advice, 
-    Cluster, Embedded, User, eventually, eventually_within, python_component, wasi3_service,
+use crate::harness::{
+    Advice, Cluster, Embedded, User, eventually, eventually_within, python_component, wasi3_service,
 };
 use crate::tests;
 

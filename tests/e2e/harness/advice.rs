@@ -66,7 +66,10 @@ impl Advice {
     /// Splits a line of the form `FIRST && SECOND` into its commands.
     pub(crate) fn steps(&self) -> Vec<Self> {
         let steps = self.words.split(|word| word == "&&");
-        steps.map(<[_]>::to_vec).map(|words| Self { words }).collect()
+        steps
+            .map(<[_]>::to_vec)
+            .map(|words| Self { words })
+            .collect()
     }
 
     /// Returns the words after the program's name.

@@ -61,8 +61,7 @@ fn run(user: &User, line: &str) -> CommandOutput {
 
 fn seeds_that_pass_exit_with_0_and_a_plan_replays_to_the_same_bytes() {
     let user = application();
-    // So few seeds may spare the database.
-    let options = "--check crash --seeds 3 --accept-untested all";
+    let options = "--check crash --seeds 3";
     let output = run(&user, &format!("{SIMULATE} {options}"));
     assert!(
         output.stderr.contains("virtual seconds per CPU second"),

@@ -41,8 +41,7 @@ fn the_todo_list_survives_faults_and_a_failover_replays_exactly() {
     assert!(read("docs/guides/simulation.md").contains(TODO));
 
     let user = user_with_todo();
-    // So few seeds may spare the application's pods.
-    let options = format!("{TODO} --seeds 3 --accept-untested all");
+    let options = format!("{TODO} --seeds 3");
     let report = simulate(&user, &options).ok();
     assert!(report.starts_with("3 seeds pass"), "{report}");
 

@@ -62,7 +62,9 @@ fn a_remote_engine_is_left_as_advised() {
     let mut cluster = Cluster::not_started();
     let config = cluster.path("docker");
     let configured = |mut command: Command| {
-        command.env("DOCKER_CONFIG", &config).env_remove("DOCKER_HOST");
+        command
+            .env("DOCKER_CONFIG", &config)
+            .env_remove("DOCKER_HOST");
         command
     };
     for line in [
@@ -128,7 +130,8 @@ impl Guarded {
         let program = hosts.on(0, &program(cluster.directory()));
         cluster.run_program(program, &up.split(' ').collect::<Vec<_>>());
         let spec = json!({"containers": [{"name": "main", "image": IMAGE}]});
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, "spec": spec});
+        let pod =
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, "spec": spec});
         cluster.write("pod.yaml", &pod.to_string());
         hosts.run_on(0, &cluster, &["apply", "-f", "pod.yaml"]);
         Self {
@@ -161,7 +164,10 @@ fn a_firewall_is_opened_for_containers_as_advised() {
     input.follow(&Advice::awaited(|| input.why(), "first in its input chain"));
     let route = Advice::awaited(|| output.why(), "`, and `ip route get");
     assert!(output.follow(&route).contains("dev coracle"));
-    output.follow(&Advice::at(&output.why(), "must allow output to the bridge"));
+    output.follow(&Advice::at(
+        &output.why(),
+        "must allow output to the bridge",
+    ));
     for machine in [input, output] {
         until_contains("is ready", || machine.why());
     }

@@ -132,7 +132,8 @@ struct Systemd {
 
 impl Systemd {
     /// Only a user other than root has a systemd of its own. In the namespace, root is such a user.
-    const AS_USER: &str = "unshare --user --map-user 1000 --map-group 1000 env XDG_RUNTIME_DIR=/run/user";
+    const AS_USER: &str =
+        "unshare --user --map-user 1000 --map-group 1000 env XDG_RUNTIME_DIR=/run/user";
     const SCRIPT: &str = r#"
         ip link set lo up
         mount -t tmpfs none /run

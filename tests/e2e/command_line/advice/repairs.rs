@@ -151,7 +151,10 @@ fn an_image_without_a_copy_is_watched_as_advised() {
     fs::write(&store, "a file in the place of the directory").unwrap();
     a.write("idle.wat", &idle_program());
     let imported = coracle(&a, "image import idle idle.wat");
-    let list = Advice::at(&imported.stderr, "has the image so far: `coracle image list");
+    let list = Advice::at(
+        &imported.stderr,
+        "has the image so far: `coracle image list",
+    );
     assert!(!list.run(&a).ok().contains("a,b"));
 
     fs::remove_file(&store).unwrap();

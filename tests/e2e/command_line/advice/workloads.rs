@@ -138,7 +138,13 @@ fn the_name_servers_of_a_compose_project_move_to_the_member_as_advised() {
     upstream.set_nonblocking(true).unwrap();
     eventually("the member asks that server", || {
         let mut dig = Command::new("dig");
-        dig.args([&format!("@{ip}"), "-p15353", "+tries=1", "+time=1", "example.org"]);
+        dig.args([
+            &format!("@{ip}"),
+            "-p15353",
+            "+tries=1",
+            "+time=1",
+            "example.org",
+        ]);
         finish(dig);
         upstream.recv(&mut [0; 512])
     });
