@@ -162,10 +162,12 @@ fn a_workloads_own_toleration_is_not_shortened() {
     let mut c = on_the_first_node(
         r#"deployment/web replicas=1 image=v1 spec.template.spec.tolerations=[{"operator":"Exists","effect":"NoExecute","tolerationSeconds":300}]"#,
     );
+    let before = staying(&c);
     c.kill_node("node-1");
     c.run_for(mins(5));
-    assert_eq!(ready_pods(&c), 0);
-    c.run_until_within(secs(15), |c| ready_pods(c) == 1);
+    assert_none_evicted(&c, &before);
+    c.run_until_within(secs(15), |c| !staying(c).contains(&before[0]));
+    assert_eq!(ready_pods(&c), 1);
 }
 
 const RECREATED: &str = "deployment/web replicas=1 image=v1 spec.strategy.type=Recreate";

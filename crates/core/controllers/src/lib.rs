@@ -104,6 +104,7 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(storage::replicated_volume::ReplicatedVolumeController::default()),
         Box::new(incident::IncidentController::default()),
         Box::new(relocation::handover::HandoverController::default()),
+        Box::new(relocation::stand_in::StandInController),
         Box::new(relocation::rebalance::RebalanceController::default()),
     ]
 }

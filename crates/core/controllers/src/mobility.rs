@@ -1,7 +1,7 @@
 //! Decides whether a pod may move to another node.
 //!
-//! The eviction from a lost node, the failover of a claim, the handover of a stopping node and
-//! rebalancing all move pods. Standby images prepare for that, and `coracle status` and
+//! The eviction from a lost node, the failover of a claim, stand-ins, the handover of a stopping
+//! node and rebalancing all move pods. Standby images prepare for that, and `coracle status` and
 //! `coracle down` predict it. They agree because each of them asks this module, and adds no
 //! condition about the pod. They only decide when to act.
 //!
@@ -40,6 +40,9 @@ use crate::relocation::{allowed_surge, controller_of};
 /// Why a pod would leave its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occasion {
+    /// The node has been silent for a moment. The pod is probably still running, so its replacement
+    /// must be able to run beside it.
+    Suspicion,
     /// The node does not respond. The pod may still be running, and cannot be stopped.
     Loss,
     /// The node's member stops in good order, and waits for its pods to move.
@@ -57,6 +60,7 @@ pub fn reason_to_stay(view: &View, pod: &Object, occasion: Occasion) -> Option<S
     let reason = subject.data_left_behind();
     let reason = reason.or_else(|| subject.lack_of_replacement());
     reason.or_else(|| match occasion {
+        Occasion::Suspicion => subject.lack_of_stand_in(),
         Occasion::Rebalancing => subject.cost_of_rebalancing(),
         // The claim's failover fences the old pod, so nothing has to wait for it.
         Occasion::Loss | Occasion::Stop if subject.is_fenced() => None,
@@ -281,6 +285,18 @@ impl<'a> Subject<'a> {
         };
         let default = KUBERNETES_TOLERATION.max(self.view.settings().pod_toleration());
         (time > default).then_some(Stay::LongToleration(time))
+    }
+
+    fn lack_of_stand_in(&self) -> Option<Stay> {
+        if self.data.place() != Place::Nowhere {
+            return Some(Stay::HasFiles);
+        }
+        let set = controller_of(self.view, self.pod);
+        if set.is_none_or(|set| allowed_surge(self.view, set) == 0) {
+            return Some(Stay::NoSurge);
+        }
+        self.toleration()
+            .or_else(|| (!has_quota_for_another(self.view, self.pod)).then_some(Stay::Quota))
     }
 
     fn lack_of_handover(&self) -> Option<Stay> {

@@ -4,15 +4,14 @@
 use std::sync::Arc;
 
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
-use coracle_api::json::list;
 use coracle_api::resources::NODES;
-use coracle_api::typed::{FromJson, List, READY};
+use coracle_api::typed::{FromJson, List, Node, READY};
 use coracle_api::well_known::{CONTROL_PLANE_ROLE, NODE_STOPPING, WORKER_ROLE};
-use coracle_api::workload::taint::Taint;
+use coracle_api::workload::pod::is_declared;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The state of a node as far as it affects its pods.
 #[derive(Debug, Deserialize)]
@@ -24,6 +23,8 @@ pub(crate) struct NodeHealth {
     pub(crate) evicts: bool,
     /// Whether the node has begun an orderly stop.
     pub(crate) is_stopping: bool,
+    /// See [`Node::is_suspect`].
+    pub(crate) is_suspect: bool,
     /// Whether the node declares [`FEATURE_FAST_FAILOVER`].
     pub(crate) has_fast_failover: bool,
 }
@@ -47,14 +48,18 @@ impl From<Parts> for NodeHealth {
     fn from(node: Parts) -> Self {
         let spec = node.spec.unwrap_or_default();
         let status = node.status.unwrap_or_default();
+        let parts = json!({
+            "spec": {"taints": spec.taints},
+            "status": {"declaredFeatures": status.declared_features},
+        });
+        let node = Node(&parts);
         let ready = List::from_json(&status.conditions).of_type(READY);
         Self {
             ready: ready.status().to_owned(),
             is_stopping: ready.reason() == NODE_STOPPING,
-            evicts: List::from_json(&spec.taints).any(|taint: Taint| taint.effect == "NoExecute"),
-            has_fast_failover: list(&status.declared_features)
-                .iter()
-                .any(|feature| feature == FEATURE_FAST_FAILOVER),
+            evicts: node.spec().taints().any(|it| it.effect == "NoExecute"),
+            is_suspect: node.is_suspect(),
+            has_fast_failover: is_declared(&parts, FEATURE_FAST_FAILOVER),
         }
     }
 }

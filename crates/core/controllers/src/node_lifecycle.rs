@@ -4,8 +4,12 @@
 //! written. A new leader has not received any heartbeats yet, so every node gets a full grace
 //! period, as it does after a clock jump. A node that comes back reports its own conditions; this
 //! controller never marks a node as ready.
+//!
+//! A member's node is tainted as soon as it is [suspect](Node::is_suspect), so that it gets no new
+//! pods. Everything else that reacts early to a silent machine reads that taint.
 
-mod plans;
+pub(crate) mod plans;
+mod suspicion;
 pub(crate) mod taint_eviction;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::cluster::settings::{
-    FAST_NODE_GRACE, FAST_WORKER_GRACE, FEATURE_FAST_FAILOVER, SETTINGS,
+    FAST_NODE_GRACE, FAST_WORKER_GRACE, FEATURE_FAST_FAILOVER, NODE_SUSPICION, SETTINGS, WORKER_SUSPICION,
 };
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::{Condition, FromJson, Node, READY};
@@ -26,6 +30,7 @@ use coracle_base::{Instant, LookupMap, Now};
 use coracle_store::{Change, View};
 use serde_json::{Value, json};
 
+use self::suspicion::Silences;
 use crate::cursor::Cursor;
 use crate::node::{NodeHealth, node_key};
 use crate::object::{conditions_of, notice, patch, patch_status, value_of, warning};
@@ -36,6 +41,10 @@ const STARTUP_GRACE: Duration = Duration::from_mins(1);
 /// A check that runs this late indicates a busy leader, which may not have processed its heartbeats
 /// either.
 const LATE: Duration = Duration::from_secs(2);
+/// How often a node that is suspect, or about to be, is checked. A heartbeat starts no reconcile.
+const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A node becomes suspect after no less than one part in this many of a configured grace period.
+const SUSPICIONS_PER_GRACE: u32 = 4;
 /// The interval between node evictions (0.1 nodes per second). A large cluster with more than half
 /// of its nodes unhealthy uses the longer interval (0.01).
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
@@ -81,6 +90,8 @@ pub(crate) struct NodeLifecycleController {
     last_heartbeat: BTreeMap<String, Instant>,
     /// The default grace period of each node that declares [`FEATURE_FAST_FAILOVER`].
     fast: BTreeMap<String, Duration>,
+    /// The silences of those nodes.
+    silences: Silences,
     /// Each node's Ready condition at the last reconcile.
     ready: BTreeMap<String, String>,
     /// The revision at which each node was ready and needed no action.
@@ -113,6 +124,7 @@ impl Controller for NodeLifecycleController {
         // Record only known nodes, so that unknown senders cannot fill up memory.
         if let Some(last_heartbeat) = self.last_heartbeat.get_mut(node) {
             *last_heartbeat = now.mono;
+            self.silences.heard(node, now.mono);
         }
     }
 
@@ -129,10 +141,14 @@ impl Controller for NodeLifecycleController {
             self.forget(key);
             return Outcome::default();
         };
-        if let Some(deadline) = self.healthy_until(context, object) {
+        let suspect_in = self.time_to_suspicion(context, object);
+        if suspect_in != Some(Duration::ZERO)
+            && let Some(deadline) = self.healthy_until(context, object)
+        {
             self.due.insert(Arc::clone(&key.name), deadline);
+            let lost_in = deadline.saturating_since(context.now.mono);
             return Outcome {
-                requeue_after: Some(deadline.saturating_since(context.now.mono)),
+                requeue_after: next_check(suspect_in).into_iter().chain([lost_in]).min(),
                 ..Outcome::default()
             };
         }
@@ -151,6 +167,14 @@ impl Controller for NodeLifecycleController {
         let ready = node.ready().status();
         let before = self.ready.insert(name.to_owned(), ready.to_owned());
         let has_become_fast = self.note_features(object, &value);
+        if has_become_fast {
+            self.silences
+                .follow(name, node.is_suspect(), context.now.mono);
+        }
+        let has_reported = before.is_some_and(|before| before != ready) && ready != "Unknown";
+        if has_reported {
+            self.silences.heard(name, context.now.mono);
+        }
         if has_become_fast && self.fast.len() == 2 {
             // The other node has been alone, and learns only now that it must send more heartbeats.
             for other in self.fast.keys() {
@@ -167,7 +191,7 @@ impl Controller for NodeLifecycleController {
             .last_heartbeat
             .entry(name.to_owned())
             .or_insert(context.now.mono);
-        if has_become_fast || (before.is_some_and(|before| before != ready) && ready != "Unknown") {
+        if has_become_fast || has_reported {
             // Only the node itself declares features and sets `Ready` to true or false, so these
             // changes count as heartbeats.
             *last_heartbeat = context.now.mono;
@@ -196,8 +220,12 @@ impl Controller for NodeLifecycleController {
             return actions.into();
         }
         let (evict, wait) = self.may_evict(context, node);
+        let suspect_in = self.time_to_suspicion(context, object);
+        // A node that is not ready has its taint for that reason.
+        let suspect_in = suspect_in.filter(|_| ready == "True");
+        let is_suspect = suspect_in == Some(Duration::ZERO);
         let mut changes = json!({});
-        if let Some(taints) = taints(context, node, evict) {
+        if let Some(taints) = taints(context, node, is_suspect, evict) {
             changes["spec"]["taints"] = taints;
         }
         if let Some(labels) = old_labels(object) {
@@ -209,14 +237,14 @@ impl Controller for NodeLifecycleController {
         if !never_reported && ready != "True" {
             actions.extend(mark_pods(context, name));
         }
-        if ready == "True" && actions.is_empty() {
+        if ready == "True" && !is_suspect && actions.is_empty() {
             self.healthy
                 .insert(Arc::clone(&key.name), object.revision());
         }
         let silent_at = grace.checked_sub(silence).filter(|left| !left.is_zero());
         Outcome {
             actions,
-            requeue_after: [silent_at, wait].into_iter().flatten().min(),
+            requeue_after: [silent_at, wait, next_check(suspect_in)].into_iter().flatten().min(),
             rest: Duration::ZERO,
         }
     }
@@ -225,11 +253,17 @@ impl Controller for NodeLifecycleController {
         let name: &str = &key.name;
         self.last_heartbeat.remove(name);
         self.fast.remove(name);
+        self.silences.forget(name);
         self.due.remove(name);
         self.ready.remove(name);
         self.healthy.remove(name);
         self.registered.remove(name);
     }
+}
+
+/// Returns when to look again at a node that becomes suspect after this time.
+fn next_check(suspect_in: Option<Duration>) -> Option<Duration> {
+    suspect_in.map(|left| left.max(SUSPECT_CHECK_INTERVAL))
 }
 
 /// Returns all nodes, because the settings affect every one.
@@ -295,6 +329,7 @@ impl NodeLifecycleController {
         let name: &str = &node.key().name;
         if !is_declared(value, FEATURE_FAST_FAILOVER) {
             self.fast.remove(name);
+            self.silences.forget(name);
             return false;
         }
         let grace = if node.metadata().labels.contains_key(WORKER_ROLE) {
@@ -303,6 +338,24 @@ impl NodeLifecycleController {
             FAST_NODE_GRACE
         };
         self.fast.insert(name.to_owned(), grace).is_none()
+    }
+
+    /// Returns how much longer a node may be silent before it is suspect, which is zero if it is.
+    /// Returns `None` if it cannot become suspect.
+    fn time_to_suspicion(&self, context: Context<'_>, node: &Object) -> Option<Duration> {
+        let silence = self.silences.of(&node.key().name, context.now.mono)?;
+        // A cluster's only node sends few heartbeats, and nothing could take over from it.
+        if context.view.count(&NODES, None) < 2 {
+            return None;
+        }
+        let default = if node.metadata().labels.contains_key(WORKER_ROLE) {
+            WORKER_SUSPICION
+        } else {
+            NODE_SUSPICION
+        };
+        let grace = context.view.settings().node_grace_seconds;
+        let configured = Duration::from_secs(grace.unwrap_or(0)) / SUSPICIONS_PER_GRACE;
+        Some(default.max(configured).saturating_sub(silence))
     }
 
     /// Returns how long a node may be silent.
@@ -425,7 +478,7 @@ fn old_labels(node: &Object) -> Option<Value> {
 
 /// Returns a node's taints, updated to match its conditions; other taints are preserved. Returns
 /// `None` if nothing changes.
-fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
+fn taints(context: Context<'_>, node: Node<'_>, is_suspect: bool, evict: bool) -> Option<Value> {
     // A node keeps the taint that it registered with until it first reports its status.
     node.ready().present()?;
     let mut desired: Vec<(&str, &str)> = Vec::new();
@@ -434,6 +487,8 @@ fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
         if evict {
             desired.push((key, "NoExecute"));
         }
+    } else if is_suspect {
+        desired.push((UNREACHABLE, "NoSchedule"));
     }
     let pressures = PRESSURES
         .iter()

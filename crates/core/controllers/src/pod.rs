@@ -205,6 +205,25 @@ pub(crate) struct PodEntry {
     pub(crate) pod: Arc<Pod>,
 }
 
+/// What the extra pod of a move is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Move {
+    /// The old pod is deleted once the extra one is available.
+    Replacement,
+    /// The extra pod is deleted again if the old one's node returns.
+    StandIn,
+}
+
+impl Move {
+    /// What follows the pod's UID in its [`MOVING_ANNOTATION`].
+    pub(crate) fn suffix(self) -> &'static str {
+        match self {
+            Self::Replacement => "",
+            Self::StandIn => "/stand-in",
+        }
+    }
+}
+
 impl PodEntry {
     /// Returns the pod's quota usage, which is computed on first use.
     pub(crate) fn usage(&self) -> Arc<Usage> {
@@ -220,11 +239,27 @@ impl PodEntry {
         !self.is_terminating() && !self.pod.is_terminal()
     }
 
-    /// Whether the pod is active, and waits for a replacement on another node.
+    /// Whether the pod has been ready for at least `min_ready`.
+    pub(crate) fn is_available(&self, min_ready: Duration, now: Timestamp) -> bool {
+        self.pod.available_at(min_ready).is_some_and(|at| at <= now)
+    }
+
+    /// Returns why the pod's set keeps an extra pod for it, if it is active.
+    fn pending_move(&self) -> Option<Move> {
+        let mark = self.pod.metadata.annotations.get(MOVING_ANNOTATION)?;
+        let suffix = mark.strip_prefix(self.uid()?.as_str())?;
+        let mut kinds = [Move::Replacement, Move::StandIn].into_iter();
+        kinds.find(|kind| kind.suffix() == suffix && self.is_active())
+    }
+
+    /// Whether the pod is active, and gets a replacement or a stand-in on another node.
     pub(crate) fn is_moving(&self) -> bool {
-        let mark = self.pod.metadata.annotations.get(MOVING_ANNOTATION);
-        let is_own = |mark: &String| self.uid().is_some_and(|uid| uid.as_str() == mark);
-        mark.is_some_and(is_own) && self.is_active()
+        self.pending_move().is_some()
+    }
+
+    /// Whether the pod is active, and another one stands in for it or is about to.
+    pub(crate) fn has_stand_in(&self) -> bool {
+        self.pending_move() == Some(Move::StandIn)
     }
 
     /// Whether the pod is being deleted.

@@ -1,10 +1,11 @@
-//! Moves running pods: away from a node that stops, and back to one that has returned.
+//! Moves running pods: away from a node that stops or falls silent, and back to one that has returned.
 //!
 //! If a workload allows an extra pod, the old one is only marked with [`MOVING_ANNOTATION`]. Its
 //! ReplicaSet then creates a replacement, and deletes the old pod once that is available.
 
 pub(crate) mod handover;
 pub(crate) mod rebalance;
+pub(crate) mod stand_in;
 
 use coracle_api::Object;
 use coracle_api::resources::{DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS};
@@ -15,6 +16,7 @@ use serde_json::json;
 
 use crate::apps::deployment::surge_and_unavailable;
 use crate::object::{notice, patch, uncached_value_of};
+use crate::pod::Move;
 use crate::pod_index::Cohort;
 use crate::{Action, Context};
 
@@ -35,10 +37,16 @@ pub(crate) fn allowed_surge(view: &View, set: &Object) -> usize {
     }
 }
 
-/// Asks a pod's ReplicaSet for a replacement.
-fn begin_move(pod: &Object, cause: &str) -> [Action; 2] {
-    let annotations = json!({MOVING_ANNOTATION: pod.metadata().uid});
-    let message = format!("Starting a replacement on another node, because {cause}");
+/// Asks a pod's ReplicaSet for an extra pod.
+fn begin_move(pod: &Object, kind: Move, cause: &str) -> [Action; 2] {
+    let uid = pod.metadata().uid.as_ref();
+    let mark = uid.map(|uid| format!("{uid}{}", kind.suffix()));
+    let annotations = json!({MOVING_ANNOTATION: mark});
+    let extra = match kind {
+        Move::Replacement => "a replacement",
+        Move::StandIn => "a stand-in",
+    };
+    let message = format!("Starting {extra} on another node, because {cause}");
     patch(pod, None, json!({"metadata": {"annotations": annotations}}))
         .then(notice(pod, "Moving", message))
 }

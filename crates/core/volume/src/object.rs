@@ -149,6 +149,7 @@ impl NodeState {
         let conditions = node.status().conditions();
         Some(Self {
             ready: node.is_ready(),
+            suspect: node.is_suspect(),
             eligible: is_declared(node.json(), FEATURE_REPLICATED_VOLUMES)
                 && !node.spec().unschedulable()
                 && !conditions.of_type("DiskPressure").is_true(),

@@ -183,6 +183,8 @@ pub struct Observed {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeState {
     pub ready: bool,
+    /// Whether the node has missed a few heartbeats. That may well be a false alarm.
+    pub suspect: bool,
     /// Whether the node takes new copies. It keeps its existing ones either way.
     pub eligible: bool,
     /// Whether the node is about to be removed, so that its copies must move while it still runs.

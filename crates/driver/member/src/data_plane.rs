@@ -56,6 +56,11 @@ impl Pods for PodRoutes {
         self.peers.is_unresponsive(node)
     }
 
+    fn until_unresponsive(&self, node: &str) -> Option<BoxFuture<'static, ()>> {
+        let (network, member) = self.peers.remote_member(node)?;
+        Some(Box::pin(network.until_unresponsive(member)))
+    }
+
     fn dial(&self, to: &PodPort) -> Option<Connecting> {
         let (network, member) = self.peers.remote_member(&to.node)?;
         let to = to.clone();

@@ -450,15 +450,10 @@ impl Network {
                 Err(not_sent(&String::from_utf8_lossy(&reply.to_bytes())))
             }
         };
-        let silence = async {
-            while !self.is_unresponsive(to) {
-                tokio::time::sleep(RETRY).await;
-            }
-        };
         let reply = tokio::select! {
             biased;
             reply = exchange => reply?,
-            () = silence => return Err(lost(&"it no longer answers")),
+            () = self.until_unresponsive(to) => return Err(lost(&"it no longer answers")),
         };
         self.idle.put(to, sender);
         Ok(reply)

@@ -64,8 +64,8 @@ const GONE_RETRY: Duration = Duration::from_millis(10);
 /// How often each side sends a keepalive, and how long it may stay silent.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a machine may be silent on a connection that has no keepalive of its own. This is
-/// shorter than the node grace period, so a waiting client gets an error early.
+/// How long a machine may be silent on a connection that has no keepalive of its own. A connection
+/// to a Service ends sooner if another pod can take its client.
 const GONE_AFTER: Duration = Duration::from_secs(10);
 const PROBE_AFTER: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -154,6 +154,8 @@ struct LinkState {
     /// Why the last attempt failed. It is cleared on connecting.
     failure: Mutex<Option<String>>,
     up: AtomicBool,
+    /// Signals that `up` has become false.
+    fallen: Notify,
     /// Triggers an immediate retry, for example when the member may have a new address.
     again: Notify,
 }
@@ -334,6 +336,22 @@ impl Network {
             .is_some_and(|link| !link.state.up.load(Ordering::Acquire))
     }
 
+    /// Returns a future that completes once a member is unresponsive.
+    pub fn until_unresponsive(&self, member: MemberId) -> impl Future<Output = ()> + use<> {
+        let links = self.links.lock();
+        let state = links.get(&member).map(|link| Arc::clone(&link.state));
+        async move {
+            let Some(state) = state else {
+                return std::future::pending().await;
+            };
+            // The future counts signals from its creation, so none is missed after the check.
+            let fallen = state.fallen.notified();
+            if state.up.load(Ordering::Acquire) {
+                fallen.await;
+            }
+        }
+    }
+
     /// Returns when the last connection to a member was lost.
     pub(super) fn lost_at(&self, member: MemberId) -> Option<tokio::time::Instant> {
         *self.links.lock().get(&member)?.state.lost.lock()
@@ -485,6 +503,7 @@ impl Network {
                     };
                     *state.lost.lock() = Some(tokio::time::Instant::now());
                     state.up.store(false, Ordering::Release);
+                    state.fallen.notify_waiters();
                     tracing::info!(?to, %error, "the connection to another member is lost");
                     self.send_input(Input::Unreachable(to)).await;
                     // Only a refused direct connection shows that the process is gone. On another

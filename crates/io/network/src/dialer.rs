@@ -7,10 +7,11 @@
 use std::convert::Infallible;
 use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_api::cluster::fake_node;
+use coracle_api::cluster::settings::FAST_WORKER_GRACE;
 use coracle_api::resources::{NODES, PODS, SERVICES};
 use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_outbound::{RESTRICTED, Scheme, is_restricted};
@@ -23,7 +24,7 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use crate::scale_to_zero::{self, Hold};
 use crate::traffic::Open;
-use crate::{DataPlane, dns};
+use crate::{DataPlane, dns, failover};
 
 mod addresses;
 mod balancer;
@@ -81,6 +82,13 @@ pub(crate) use requests::{Connection, EndpointKey, Taken, connect_for_request};
 /// How long a connection waits for new endpoints when all known ones refuse it. A terminating pod
 /// starts refusing a few milliseconds before its endpoint is removed.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connection waits for a machine that does not respond, if the cluster replaces none of
+/// its pods. This member may be the one that is cut off, and has as long to return as a node has.
+const SILENT_NODE_TIMEOUT: Duration = FAST_WORKER_GRACE;
+/// How often a connection to a machine that does not respond looks for the pod's replacement.
+const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The [`ServicePort::peer`] of the API server.
+const API_SERVER: &str = "apiserver";
 
 /// The transport protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -129,10 +137,16 @@ impl ServicePort {
             service,
             port,
             protocol: Protocol::Tcp,
-            peer: "apiserver".into(),
+            peer: API_SERVER.into(),
             via: Via::Proxy,
             from: End::Node,
         }
+    }
+
+    /// Whether the client waits for a failover. The API server does not, because the replacement of
+    /// a webhook's pod may itself be waiting for the call.
+    fn waits_for_failover(&self) -> bool {
+        self.peer != API_SERVER
     }
 }
 
@@ -353,7 +367,7 @@ pub(crate) fn has_endpoints(plane: &DataPlane, to: &ServicePort) -> bool {
 }
 
 /// The endpoints of a port, and the last change of EndpointSlices. Waits for the first endpoint of
-/// a Service that scales to zero.
+/// a Service that scales to zero or is failing over.
 async fn candidates(
     plane: &DataPlane,
     hold: &mut Hold<'_>,
@@ -365,12 +379,92 @@ async fn candidates(
             Ok(candidates) => return Ok((candidates, endpoints::last_change(&view, &to.service))),
             Err(Unroutable::Endpoints(_)) if hold.is_scaled => {}
             Err(Unroutable::LocalEndpoints(_)) if hold.expects_pods => {}
+            Err(Unroutable::Endpoints(_)) if expects_replacement(plane, &view, to) => {
+                drop(view);
+                hold.wait_to_retry().await?;
+                continue;
+            }
             Err(error) => return Err(refused(&view, to, &error)),
         }
         // Do not keep an old view alive during the wait.
         drop(view);
         hold.wait().await?;
     }
+}
+
+/// Whether a client should wait for the pod that takes over from one on a silent machine.
+fn expects_replacement(plane: &DataPlane, view: &View, to: &ServicePort) -> bool {
+    if !to.waits_for_failover() {
+        return false;
+    }
+    let service = endpoints::service(view, &to.service);
+    let selector = service.as_ref().and_then(|it| it.spec.selector.as_ref());
+    selector.is_some_and(|selector| {
+        let now = plane.api.now().wall;
+        failover::expects_replacement(view, &to.service.namespace, selector, now)
+    })
+}
+
+/// Whether an endpoint is on another machine that this member cannot reach, or the leader suspects.
+fn is_silent(plane: &DataPlane, endpoint: &Endpoint) -> bool {
+    endpoint.pod.as_ref().is_some_and(|(node, _)| {
+        plane.pods.runtime(node).is_none()
+            && (plane.pods.is_unresponsive(node) || failover::is_suspect(&plane.view(), node))
+    })
+}
+
+/// Whether a node is suspect, and a pod on another one can take a client.
+fn is_replaced(plane: &DataPlane, to: &ServicePort, node: &str) -> bool {
+    let view = plane.view();
+    failover::is_suspect(&view, node)
+        && plane.balancer.candidates(&view, to).is_ok_and(|candidates| {
+            let mut endpoints = candidates.endpoints.iter();
+            endpoints.any(|endpoint| !is_silent(plane, endpoint))
+        })
+}
+
+/// Connects a client of a Service to one of its endpoints, and gives up on a machine that falls
+/// silent: the attempt as soon as another pod can take the client, and an open connection only once
+/// this member has lost its link to that machine too.
+async fn open_for_service(
+    plane: &Arc<DataPlane>,
+    to: &ServicePort,
+    from: &End,
+    endpoint: &Endpoint,
+) -> Result<ByteStream, OpenError> {
+    let pod = endpoint.pod.as_ref().filter(|_| to.waits_for_failover());
+    let remote = pod.and_then(|(node, _)| Some((node, plane.pods.until_unresponsive(node)?)));
+    let Some((node, unresponsive)) = remote else {
+        return open(plane, from, endpoint).await;
+    };
+    let replaced = async {
+        while !is_replaced(plane, to, node) {
+            tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
+        }
+    };
+    let silent = || OpenError::unreachable(format!("node {node:?} is not reachable: it does not answer"));
+    let stream = tokio::select! {
+        biased;
+        () = unresponsive => return Err(silent()),
+        opened = Box::pin(open(plane, from, endpoint)) => opened?,
+        () = replaced => return Err(silent()),
+    };
+    // An open stream must not keep a stopped cluster's data plane alive.
+    let end = until_abandoned(Arc::downgrade(plane), to.clone(), node.clone());
+    Ok(failover::end_when(stream, Box::pin(end)))
+}
+
+/// Completes once a node is unresponsive and [replaced](is_replaced).
+async fn until_abandoned(plane: Weak<DataPlane>, to: ServicePort, node: String) {
+    while let Some(unresponsive) = plane.upgrade().and_then(|it| it.pods.until_unresponsive(&node)) {
+        unresponsive.await;
+        if plane.upgrade().is_some_and(|it| is_replaced(&it, &to, &node)) {
+            return;
+        }
+        tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
+    }
+    // The member was removed, or this one has stopped. Either ends the connection itself.
+    std::future::pending().await
 }
 
 /// Wraps a connection so that it can fail over from its first endpoint. Calls `to` for each redial.
@@ -506,7 +600,7 @@ async fn reach<T, Taking: Future<Output = Option<T>>>(
         let endpoint = attempts.next().await?;
         let reached = match take(&endpoint).await {
             Some(taken) => Ok(Reached::Taken(taken)),
-            None => open(plane, &to.from, &endpoint).await.map(Reached::Open),
+            None => open_for_service(plane, to, &to.from, &endpoint).await.map(Reached::Open),
         };
         match reached {
             Ok(reached) => {
@@ -517,7 +611,7 @@ async fn reach<T, Taking: Future<Output = Option<T>>>(
             Err(error) if plane.faults.is_some() && error.kind == OpenErrorKind::TimedOut => {
                 return Err(error);
             }
-            Err(error) => attempts.last = error,
+            Err(error) => attempts.failed(&endpoint, error),
         }
     }
 }
@@ -544,7 +638,7 @@ struct Attempts<'a> {
     plane: &'a DataPlane,
     to: &'a ServicePort,
     hold: Hold<'a>,
-    deadline: Instant,
+    began: Instant,
     untried: std::vec::IntoIter<Endpoint>,
     affinity: Option<Duration>,
     /// The revision of the last change when the endpoints were read, or `None` before the first
@@ -552,6 +646,8 @@ struct Attempts<'a> {
     seen: Option<Revision>,
     /// Whether network policies have denied every one of these endpoints so far.
     is_denied: bool,
+    /// Whether one of these endpoints has failed because its machine did not respond.
+    has_met_silence: bool,
     /// Why the last attempt failed.
     last: OpenError,
 }
@@ -562,11 +658,12 @@ impl<'a> Attempts<'a> {
             plane,
             to,
             hold: Hold::new(plane, &to.service),
-            deadline: Instant::now() + ENDPOINTS_TIMEOUT,
+            began: Instant::now(),
             untried: Vec::new().into_iter(),
             affinity: None,
             seen: None,
             is_denied: true,
+            has_met_silence: false,
             last: OpenError::other(String::new()),
         }
     }
@@ -591,12 +688,13 @@ impl<'a> Attempts<'a> {
                 // A denial by policy is not a transient failure, so there is nothing to wait for.
                 Some(_) if self.is_denied => return Err(self.last.clone()),
                 Some(_) if self.hold.expects_pods => self.hold.wait().await?,
+                Some(_) if self.is_failing_over() => self.hold.wait_to_retry().await?,
                 Some(seen) => {
                     let mut views = plane.views.clone();
                     let changed =
                         views.wait_for(|view| endpoints::last_change(view, &to.service) != seen);
                     if !matches!(
-                        tokio::time::timeout_at(self.deadline, changed).await,
+                        tokio::time::timeout_at(self.began + ENDPOINTS_TIMEOUT, changed).await,
                         Ok(Ok(_))
                     ) {
                         return Err(self.last.clone());
@@ -607,16 +705,29 @@ impl<'a> Attempts<'a> {
             self.affinity = candidates.affinity;
             self.seen = Some(seen);
             self.is_denied = true;
+            self.has_met_silence = false;
             let mut order = plane.balancer.order(to, candidates, Instant::now());
-            // An unresponsive machine costs the client seconds, and its pods still count as ready
-            // for a while. Try it last.
-            order.sort_by_cached_key(|one| {
-                one.pod
-                    .as_ref()
-                    .is_some_and(|(node, _)| plane.pods.is_unresponsive(node))
-            });
+            // A silent machine costs the client seconds, and its pods still count as ready for a
+            // while. Try it last.
+            order.sort_by_cached_key(|endpoint| is_silent(plane, endpoint));
             self.untried = order.into_iter();
         }
+    }
+
+    fn is_failing_over(&self) -> bool {
+        let may_return = self.has_met_silence && self.began.elapsed() < SILENT_NODE_TIMEOUT;
+        (may_return && self.to.waits_for_failover())
+            || expects_replacement(self.plane, &self.plane.view(), self.to)
+    }
+
+    fn failed(&mut self, endpoint: &Endpoint, error: OpenError) {
+        let plane = self.plane;
+        if let Some((node, _)) = &endpoint.pod {
+            // A member of this process that has stopped is neither local nor remote.
+            let is_absent = error.kind == OpenErrorKind::Unreachable || !is_member_node(plane, node);
+            self.has_met_silence |= is_absent && failover::fails_over(&plane.view(), node);
+        }
+        self.last = error;
     }
 
     fn connected(&self, endpoint: &Endpoint) {

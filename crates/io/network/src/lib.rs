@@ -29,6 +29,7 @@ pub mod dns;
 
 pub mod exposure;
 pub mod extension;
+mod failover;
 pub mod faults;
 mod framing;
 pub mod guest_http;

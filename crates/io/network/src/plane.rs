@@ -112,6 +112,13 @@ pub trait Pods: Debug + Send + Sync {
     /// Whether a node belongs to a remote member that is currently unresponsive.
     fn is_unresponsive(&self, node: &str) -> bool;
 
+    /// Returns a future that completes once [`Self::is_unresponsive`] holds. Returns `None` unless
+    /// the node belongs to another member.
+    fn until_unresponsive(&self, node: &str) -> Option<BoxFuture<'static, ()>> {
+        let _ = node;
+        None
+    }
+
     /// Connects to a pod on another machine. Returns `None` unless the pod's node belongs to
     /// another member.
     fn dial(&self, to: &PodPort) -> Option<Connecting>;

@@ -30,6 +30,7 @@ fn resource(kind: &str) -> GroupResource {
         "NetworkPolicy" => r::NETWORK_POLICIES,
         "Node" => r::NODES,
         "Pod" => r::PODS,
+        "ReplicaSet" => r::REPLICA_SETS,
         "Secret" => r::SECRETS,
         "Service" => r::SERVICES,
         "Settings" => coracle_api::cluster::settings::SETTINGS,

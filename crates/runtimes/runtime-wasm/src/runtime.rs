@@ -317,6 +317,14 @@ impl WasmRuntime {
         })
     }
 
+    /// Starts compiling an image that a container may soon need, unless it is compiled already or
+    /// the store has no such name. Any error is reported when a container is created from it.
+    pub fn compile_ahead(&self, name: &str) {
+        if let Some(image) = self.images().find(name) {
+            self.shared.compile_ahead(image);
+        }
+    }
+
     /// Runs a change to the image with this name. It then forgets the previous image's program, unless
     /// the store still has its digest, and reports any change in the imports.
     fn change_image<T>(&self, name: &str, change: impl FnOnce(&ImageStore) -> T) -> T {

@@ -18,6 +18,7 @@ mod replica_limits;
 mod revisions_rise;
 mod rollout_limits;
 mod serving;
+mod stand_ins;
 pub(crate) mod volume_copies;
 pub(crate) mod volume_writers;
 pub(crate) mod watches;
@@ -75,6 +76,7 @@ impl Invariants {
         revisions_rise::check(before, view, changes)?;
         one_instance::changed(changes)?;
         self.evictions.changed(view, changes)?;
+        stand_ins::changed(view, changes)?;
         self.ledger.changed(view, changes)?;
         self.rollout_limits
             .changed(now, view, &self.serving, changes)?;

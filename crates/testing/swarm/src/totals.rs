@@ -84,6 +84,10 @@ pub enum Class {
     JobPods,
     /// Jobs that CronJobs created.
     CronRuns,
+    /// Pods of suspect nodes that got a stand-in.
+    StandIns,
+    /// Stand-ins that were dismissed, because the node had returned.
+    FalseAlarms,
     /// Pods that were evicted.
     Evictions,
     /// Evictions that a disruption budget rejected.
@@ -155,7 +159,7 @@ pub enum Class {
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 73] = [
+const NAMES: [(Class, &str); 75] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -195,6 +199,8 @@ const NAMES: [(Class, &str); 73] = [
     (Class::DaemonPods, "daemon pods"),
     (Class::JobPods, "pods of Jobs"),
     (Class::CronRuns, "runs of CronJobs"),
+    (Class::StandIns, "stand-ins"),
+    (Class::FalseAlarms, "stand-ins dismissed"),
     (Class::Evictions, "evictions"),
     (Class::RefusedEvictions, "evictions refused"),
     (Class::FullQuotas, "quotas filled"),

@@ -37,7 +37,12 @@ pub const KUBERNETES_TOLERATION: Duration = Duration::from_mins(5);
 /// the short defaults apply to it. Fake nodes don't, nor does a single member without a listener.
 pub const FEATURE_FAST_FAILOVER: &str = "CoracleFastFailover";
 /// The heartbeat interval of a node with [`FEATURE_FAST_FAILOVER`].
-pub const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+pub const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long such a node may be silent before it is [suspect](crate::typed::Node::is_suspect). A
+/// wireless network often drops out for longer, so only harmless things may follow from that.
+pub const NODE_SUSPICION: Duration = Duration::from_secs(2);
+/// The same for a worker, whose heartbeats pause when the member that relays them is lost.
+pub const WORKER_SUSPICION: Duration = Duration::from_secs(8);
 /// The default grace period of such a node. It outlasts a network outage of three seconds and the
 /// reconnection after it.
 pub const FAST_NODE_GRACE: Duration = Duration::from_secs(8);
@@ -46,6 +51,8 @@ pub const FAST_NODE_GRACE: Duration = Duration::from_secs(8);
 pub const FAST_WORKER_GRACE: Duration = Duration::from_secs(12);
 /// How long pods stay on such a node by default, once it is unreachable.
 pub const FAST_TOLERATION: Duration = Duration::from_secs(2);
+/// The same for a pod that has a stand-in. No client waits for its eviction.
+pub const STAND_IN_TOLERATION: Duration = Duration::from_secs(30);
 
 /// A level of Kubernetes' Pod Security Standards, ordered from least to most restrictive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -93,7 +100,7 @@ pub struct ClusterSettings {
     pub node_grace_seconds: Option<u64>,
     /// How many seconds a pod without its own toleration stays bound to a node that is unreachable
     /// or not ready, from 0 to 86,400. If it is absent, a pod stays for 2 on an unreachable member,
-    /// and otherwise for Kubernetes' 300.
+    /// or for 30 if it has a stand-in, and otherwise for Kubernetes' 300.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod_toleration_seconds: Option<u64>,
     /// How many seconds a voter may be unresponsive before a non-voting member replaces it, from 5

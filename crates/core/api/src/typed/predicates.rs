@@ -11,6 +11,7 @@ use super::{
 use crate::LabelSelector;
 use crate::annotations::UNFINISHED_RESTORE;
 use crate::annotations::compose::ALL_PORTS;
+use crate::cluster::settings::FEATURE_FAST_FAILOVER;
 use crate::workload::pod;
 use crate::workload::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
 
@@ -101,8 +102,18 @@ impl<'a> Node<'a> {
         self.ready().reason() == crate::well_known::NODE_STOPPING
     }
 
+    /// Whether the node belongs to a member that has missed a few heartbeats. The node lifecycle
+    /// controller then taints it as unreachable, while it still counts as ready. It stays suspect
+    /// when it is lost, and until the taint has gone after its return.
+    pub fn is_suspect(self) -> bool {
+        let mut taints = self.spec().taints();
+        taints.any(|taint| taint.key == UNREACHABLE)
+            && pod::is_declared(self.json(), FEATURE_FAST_FAILOVER)
+    }
+
     /// Whether the node is about to take pods again, but still has the taint of its last outage,
-    /// stop or cordon. The node lifecycle controller removes that within moments.
+    /// stop or cordon. The node lifecycle controller removes that within moments. This also holds
+    /// for a node that is only suspect, whose fate is decided within seconds.
     pub fn has_outdated_taint(self) -> bool {
         let takes_pods = self.is_ready() && !self.is_stopping();
         let is_outdated = |key: &str| match key {

@@ -130,7 +130,11 @@ impl Controller for ReplicaSetController {
         let held = held.map(|(wait, _)| wait);
         let counts = Counts::of(context, object, &value);
         let now = context.now.mono;
-        if counts.moving == 0 {
+        if let Some(dismissal) = moves::dismiss_stand_in(context, &set, &counts) {
+            actions.extend(dismissal);
+            return actions.into();
+        }
+        if !moves::is_any_waiting(context, &set, &counts) {
             progress.moving_since = None;
         } else if now >= *progress.moving_since.get_or_insert(now) + MOVE_TIME_MAX {
             actions.extend(moves::cancel(context, &set));

@@ -8,14 +8,15 @@ use coracle_api::{Object, ObjectKey, Revision};
 use coracle_base::Instant;
 
 use crate::Context;
-use crate::mobility::{Occasion, Stay, forecast_without, is_active, reason_to_stay, staying_pods};
+use crate::mobility::{Occasion, Stay, forecast_without, reason_to_stay, staying_pods};
+use crate::pod::PodEntry;
 
 /// How long a plan is used while the cluster changes. Making one reads all pods.
 const PLAN_LIFETIME: Duration = Duration::from_secs(2);
 
 /// The outcome of replacing all pods of one node, which compete for the room on the others.
 #[derive(Debug)]
-struct Plan {
+pub(crate) struct Plan {
     made_at: Instant,
     revision: Revision,
     pods: BTreeSet<ObjectKey>,
@@ -23,12 +24,14 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(context: Context<'_>, node: &str) -> Self {
+    pub(crate) fn new(context: Context<'_>, node: &str) -> Self {
         let view = context.view;
         let pods = view.indexed(&PODS, "spec.nodeName", node);
         let pods: Vec<&Object> = pods
-            .map(AsRef::as_ref)
-            .filter(|pod| is_active(pod))
+            .filter_map(|pod| context.pods.pod(pod.key()))
+            // A stand-in has taken its room already.
+            .filter(|entry| entry.is_active() && !entry.has_stand_in())
+            .map(|entry| &*entry.object)
             .collect();
         let mut forecast = forecast_without(view, node);
         Self {
@@ -37,6 +40,16 @@ impl Plan {
             pods: pods.iter().map(|pod| pod.key().clone()).collect(),
             staying: staying_pods(view, &mut forecast, &pods, Occasion::Loss),
         }
+    }
+
+    /// Returns what keeps one of the node's pods there.
+    pub(crate) fn reason_to_stay(&self, pod: &Object) -> Option<&Stay> {
+        self.staying.get(pod.key())
+    }
+
+    /// Whether a replacement would take the place of a pod on another node.
+    pub(crate) fn preempts(&self) -> bool {
+        self.staying.keys().any(|pod| !self.pods.contains(pod))
     }
 
     fn is_current(&self, context: Context<'_>) -> bool {
@@ -55,12 +68,16 @@ impl Plans {
         if let Some(reason) = reason_to_stay(context.view, pod, Occasion::Loss) {
             return Some(reason);
         }
+        let entry = context.pods.pod(pod.key());
+        if entry.is_some_and(PodEntry::has_stand_in) {
+            return None;
+        }
         let node = pod.attribute("spec.nodeName");
         self.0.retain(|name, plan| {
             plan.is_current(context) && (name != node || plan.pods.contains(pod.key()))
         });
         let entry = self.0.entry(node.to_owned());
         let plan = entry.or_insert_with(|| Plan::new(context, node));
-        plan.staying.get(pod.key()).cloned()
+        plan.reason_to_stay(pod).cloned()
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::cluster::settings::{FAST_TOLERATION, KUBERNETES_TOLERATION};
+use coracle_api::cluster::settings::{FAST_TOLERATION, KUBERNETES_TOLERATION, STAND_IN_TOLERATION};
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::storage::data::Place;
 use coracle_api::typed::{Node, Workload, seconds};
@@ -25,6 +25,7 @@ use crate::node::NodeHealth;
 use crate::object::{
     conditions_of, delete, notice, patch_status, read, set_condition, value_of, warning,
 };
+use crate::pod::PodEntry;
 use crate::storage::replicated_volume::failover::{RECHECK_INTERVAL, RETURN_GRACE};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
@@ -91,7 +92,13 @@ impl TaintEvictionController {
             // The leader's clock may have been set back since it first saw the taint.
             let since = first_seen.min(now.wall);
             waiting.first_seen.insert(taint.key.clone(), since);
-            left = (since + FAST_TOLERATION).saturating_since(now.wall);
+            let entry = context.pods.pod(pod.key());
+            let toleration = if entry.is_some_and(PodEntry::has_stand_in) {
+                STAND_IN_TOLERATION
+            } else {
+                FAST_TOLERATION
+            };
+            left = (since + toleration).saturating_since(now.wall);
         }
         left = left.max(self.not_before.saturating_since(now.mono));
         if !left.is_zero() {

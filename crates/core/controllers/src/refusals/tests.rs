@@ -97,6 +97,10 @@ fn scenarios() -> Vec<(&'static str, String)> {
             pod/p owner=rs/web node=a ready=true
             sts/db
             pod/q owner=sts/db node=a"#)),
+        ("stand-in-controller", format!(r#"node/a {MEMBER} Ready=True spec.taints=[{{"key":"node.kubernetes.io/unreachable","effect":"NoSchedule"}}]
+            node/b {MEMBER} Ready=True
+            rs/web replicas=1
+            pod/p owner=rs/web node=a ready=true"#)),
         ("rebalance-controller", format!("node/a {MEMBER} Ready=True spec.unschedulable=true
             node/b {MEMBER} Ready=True
             node/c {MEMBER} Ready=True
@@ -401,6 +405,9 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
           delete Pod/q: FailedDelete
           patch Pod/p: FailedUpdate
           status Node/a: FailedUpdate
+        stand-in-controller
+          patch Pod/p: FailedUpdate
+            holds back event Moving
         rebalance-controller
           patch Pod/p: the log
             holds back event Moving

@@ -24,7 +24,7 @@ use crate::node::is_member_node;
 use crate::object::{
     conditions_of, delete, notice, patch_status, remove_condition, set_condition, uncached_value_of,
 };
-use crate::pod::PodEntry;
+use crate::pod::{Move, PodEntry};
 use crate::workload::REST_PER_POD;
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
@@ -265,7 +265,7 @@ impl Handover {
                 actions.extend(delete(pod, None).then(event));
             } else if !entry.is_moving() && moving < surge {
                 moving += 1;
-                actions.extend(begin_move(pod, &cause));
+                actions.extend(begin_move(pod, Move::Replacement, &cause));
             }
         }
         actions

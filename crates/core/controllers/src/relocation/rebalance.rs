@@ -20,6 +20,7 @@ use super::{begin_move, controller_of, count_pods, replicas_of};
 use crate::mobility::{Occasion, reason_to_stay};
 use crate::node::is_member_node;
 use crate::object::uncached_value_of;
+use crate::pod::Move;
 use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How long a node must stay before it gets pods back. A laptop may only have been opened briefly.
@@ -140,7 +141,7 @@ impl RebalanceController {
             if target.is_some_and(|it| self.schedulable.contains(&it) && is_better(&it)) {
                 self.attempts.insert(set.key().clone(), attempt);
                 let cause = format!("node {node} has {} of the replicas", pods.len());
-                actions.extend(begin_move(pod, &cause));
+                actions.extend(begin_move(pod, Move::Replacement, &cause));
                 moves += 1;
             }
         }

@@ -39,8 +39,7 @@ pub(crate) fn pods_to_delete(
             !pod.spec.node_name.is_empty(),
             phase_rank(&pod.status.phase),
             pod.is_ready(),
-            pod.available_at(min_ready)
-                .is_some_and(|at| at <= context.now.wall),
+            entry.is_available(min_ready, context.now.wall),
             pod.deletion_cost(),
             Reverse(together),
             age_bucket(pod.ready_since(), context.now.wall),

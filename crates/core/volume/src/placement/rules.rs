@@ -30,6 +30,10 @@ impl Observed {
         self.nodes.get(node).is_some_and(|node| node.ready)
     }
 
+    fn is_suspect(&self, node: &str) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.suspect)
+    }
+
     /// Whether too few nodes can hold a copy for a majority to outlive one of them.
     fn has_few_nodes(&self) -> bool {
         self.nodes.values().filter(|node| !node.leaving).count() < COPIES
@@ -433,11 +437,17 @@ impl Placement {
         let is_leaving = current.is_none_or(|copy| copy.leaving.is_some());
         let candidates = self.candidates(observed);
         let primary = candidates.iter().find(|copy| Some(copy.id) == self.primary);
+        let mut heard = candidates.clone();
+        heard.retain(|copy| !observed.is_suspect(&copy.node));
+        let is_suspect = current.is_some_and(|copy| observed.is_suspect(&copy.node));
+        let can_do_without = self.primary.is_none() && heard.len() >= majority(self.voters(observed).len());
         let successor = match &observed.demand {
             // Pods can use only the copy on their own node, so they wait until that one is ready.
             Demand::Node(node) => candidates.iter().find(|copy| copy.node == *node),
             // On the other copy, a database would depend on both nodes.
             Demand::Anywhere if primary.is_some() => primary,
+            // The old writer is fenced, so a false alarm costs only its open transactions.
+            Demand::Anywhere if is_suspect && can_do_without => heard.first(),
             // A move aborts a database's transactions, so a writer that works stays.
             Demand::Anywhere if is_leaving || self.is_writer_lost(observed) => candidates.first(),
             Demand::Anywhere | Demand::Nowhere => None,

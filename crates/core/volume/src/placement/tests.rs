@@ -10,6 +10,7 @@ struct Cluster {
 
 const READY: NodeState = NodeState {
     ready: true,
+    suspect: false,
     eligible: true,
     leaving: false,
     copies: 0,

@@ -221,7 +221,7 @@ impl ImageReplicator {
     }
 }
 
-/// Pins the images that the node has, and returns the names of the others.
+/// Pins and compiles the images that the node has, and returns the names of the others.
 async fn keep(node: &Node, images: &[StandbyImage]) -> Result<BTreeSet<String>, ReplicationError> {
     node.standby.lock().note_users(images);
     let mut missing = BTreeSet::new();
@@ -232,9 +232,12 @@ async fn keep(node: &Node, images: &[StandbyImage]) -> Result<BTreeSet<String>, 
                 continue;
             }
             match store.find(&image.name).await? {
-                Some(found) => digests.insert(found.version.digest),
-                None => missing.insert(image.name.clone()),
-            };
+                Some(found) => {
+                    digests.insert(found.version.digest);
+                    store.prepare(&image.name).await?;
+                }
+                None => _ = missing.insert(image.name.clone()),
+            }
         }
         store.pin(digests).await?;
     }

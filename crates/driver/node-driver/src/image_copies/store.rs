@@ -41,6 +41,11 @@ pub trait Store: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Begins to prepare an image for a quick start, without waiting for that.
+    fn prepare<'a>(&'a self, _name: &'a str) -> Work<'a, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// The store's directory, if it is outside the node's.
     fn directory(&self) -> Option<PathBuf> {
         None

@@ -124,6 +124,14 @@ impl Store for Wasm {
         })
     }
 
+    fn prepare<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
+        let compile = |runtime: &WasmRuntime, name: &str| {
+            runtime.compile_ahead(name);
+            Ok(())
+        };
+        self.with(name, compile).boxed()
+    }
+
     fn remove<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
         self.with(name, |runtime, name| runtime.remove(name).map(drop))
             .boxed()

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::endpoints::{self, ANY_PORT, Endpoint};
-use super::{ServicePort, Via, WhileTerminating, count};
+use super::{is_silent, ServicePort, Via, WhileTerminating, count};
 use crate::DataPlane;
 use crate::scale_to_zero::Hold;
 use crate::traffic::Open;
@@ -125,7 +125,7 @@ impl Callee {
         let mut endpoints = plane.balancer.order(&self.0, candidates, Instant::now());
         endpoints.sort_by_cached_key(|endpoint| {
             let (node, _) = endpoint.pod.as_ref()?;
-            Some((*node != plane.node, plane.pods.is_unresponsive(node)))
+            Some((*node != plane.node, is_silent(plane, endpoint)))
         });
         let pod_of = |endpoint: &Endpoint| {
             let (node, pod) = endpoint.pod.clone()?;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::endpoints::{self, Endpoint};
-use super::{
+use super::{is_silent, 
     Protocol, Resolved, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint,
 };
 use crate::framing::{read_datagram, write_datagram};
@@ -54,7 +54,9 @@ async fn dial_endpoint(
     let (candidates, _) = candidates(plane, &mut Hold::new(plane, &to.service), to).await?;
     let affinity = candidates.affinity;
     let mut last = OpenError::refused("connection refused");
-    for endpoint in plane.balancer.order(to, candidates, Instant::now()) {
+    let mut order = plane.balancer.order(to, candidates, Instant::now());
+    order.sort_by_cached_key(|endpoint| is_silent(plane, endpoint));
+    for endpoint in order {
         if let Err(denied) = permit_endpoint(plane, &to.from, &endpoint, Protocol::Udp) {
             last = denied;
             continue;

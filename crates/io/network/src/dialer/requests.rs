@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::endpoints::Endpoint;
 use super::{
     Attempts, End, Protocol, ServicePort, WhileTerminating, builtin_service, count, end_at,
-    is_member_node, is_terminating, open, permit, runtime_of, service_stream,
+    is_member_node, is_silent, is_terminating, open_for_service, permit, runtime_of, service_stream,
 };
 use crate::DataPlane;
 use crate::traffic::Open;
@@ -88,7 +88,7 @@ pub(crate) async fn connect_for_request<T>(
                 attempts.connected(&endpoint);
                 return Ok((taken, counted));
             }
-            Err(error) => attempts.last = error,
+            Err(error) => attempts.failed(&endpoint, error),
         }
     }
 }
@@ -132,14 +132,17 @@ async fn connection<T>(
         .pod
         .as_ref()
         .is_some_and(|(_, pod)| is_terminating(&plane.view(), pod));
+    let refuses = ends && endpoint.while_terminating == WhileTerminating::Refuse;
+    // A request that is sent to a silent machine cannot be taken back, but a new connection can.
     if !(ends && endpoint.while_terminating == WhileTerminating::Refuse)
+        && !is_silent(plane, endpoint)
         && let Some(pooled) = pooled(&endpoint_key)
     {
         return Ok(Taken::Pooled(pooled));
     }
     // The pod sees the node as its peer. A client's address would be wrong for the connection's
     // next request.
-    let stream = open(plane, &End::Node, endpoint).await?;
+    let stream = open_for_service(plane, to, &End::Node, endpoint).await?;
     // Never pool a connection to a terminating pod.
     Ok(opened(
         plane,

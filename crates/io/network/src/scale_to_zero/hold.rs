@@ -1,5 +1,5 @@
-//! A connection that waits for the first pod of its Service. The client's bytes stay unread
-//! meanwhile.
+//! A connection that waits for a pod of its Service, which is scaling up from zero or failing over.
+//! The client's bytes stay unread meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +16,16 @@ use crate::DataPlane;
 
 /// How long a connection is held. The node may have to pull and compile the image.
 const HOLD_MAX: Duration = Duration::from_mins(1);
+/// How often a held connection tries again during a failover. A machine can return, and a
+/// replacement can begin to listen, without any change to an endpoint.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How many connections a member holds for one Service, for one namespace, and for all. Each has a
 /// socket and a task.
 const HELD_PER_SERVICE_MAX: usize = 1024;
 const HELD_PER_NAMESPACE_MAX: usize = 2048;
 const HELD_MAX: usize = 4096;
 
-/// The scale-to-zero state of one connection attempt.
+/// What one connection attempt waits for.
 #[derive(Debug)]
 pub(crate) struct Hold<'a> {
     plane: &'a DataPlane,
@@ -133,6 +136,12 @@ impl<'a> Hold<'a> {
             Ok(Err(_)) => Err(OpenError::other("the cluster has stopped")),
             _ => Err(self.refused(&format!("no pod became ready within {HOLD_MAX:?}"))),
         }
+    }
+
+    /// Like [`Self::wait`], but also returns when it is time for another attempt.
+    pub(crate) async fn wait_to_retry(&mut self) -> Result<(), OpenError> {
+        let waited = tokio::time::timeout(RETRY_INTERVAL, self.wait()).await;
+        waited.unwrap_or(Ok(()))
     }
 
     fn enter(&mut self) -> Result<Instant, OpenError> {

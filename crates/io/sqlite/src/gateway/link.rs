@@ -20,7 +20,7 @@ use crate::tracker::{RETRY, unexpected_reply};
 
 /// How often a waiting client checks that its writer is still the current one. A machine that is
 /// asleep closes no connections.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the writer may take beyond the statement's own time, for a thread and a confirmation.
 const REPLY_MARGIN: Duration = Duration::from_mins(2);
 /// How recent a session's last reply must be for a connection to take it without a round trip. A

@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use super::replica_limits::is_active;
 use super::serving::Serving;
+use super::stand_ins::has_stand_in;
 use super::{Broken, Checked};
 
 /// The minimum time for which a failure excuses missing pods. Decisions from before the failure may
@@ -116,9 +117,12 @@ impl RolloutLimits {
         let pods = sets
             .flat_map(|set| view.owned_by(set))
             .filter(|pod| is_active(pod));
+        let pods: Vec<_> = pods.collect();
+        let stand_ins = pods.iter().filter(|pod| has_stand_in(pod)).count() as u64;
         // Find out which pods are available. The API counts from the start of the second in which a
         // pod became ready.
         let pods: BTreeMap<Option<&Uid>, bool> = pods
+            .into_iter()
             .map(|pod| {
                 let since = serving.ready_since(now, pod);
                 let available =
@@ -126,7 +130,8 @@ impl RolloutLimits {
                 (pod.metadata().uid.as_ref(), available)
             })
             .collect();
-        let active = pods.len() as u64;
+        // Like a deleted pod, one that has a stand-in may still be running, but does not count.
+        let active = pods.len() as u64 - stand_ins;
         let available = pods.values().filter(|available| **available).count() as u64;
         let missing = replicas.saturating_sub(available + unavailable) as usize;
         let lost = self.lost.entry(uid.clone()).or_default();

@@ -19,6 +19,7 @@ use coracle_store::{Change, View};
 use serde_json::Value;
 
 use super::one_instance::OneInstance;
+use super::stand_ins::has_stand_in;
 use super::{Broken, Checked};
 use crate::{Class, Totals};
 
@@ -80,6 +81,12 @@ fn finalizers_hold(change: &Change) -> Checked {
 fn class_of(change: &Change) -> Option<Class> {
     let object = change.object()?;
     let resource = &object.key().resource;
+    let marks = [&change.old, &change.new].map(|pod| pod.as_deref().map(has_stand_in));
+    match marks {
+        [Some(false), Some(true)] => return Some(Class::StandIns),
+        [Some(true), Some(false)] => return Some(Class::FalseAlarms),
+        _ => {}
+    }
     match (
         change.old.is_some(),
         change.new.is_some(),

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::status::Counts;
 use crate::mobility::data_of;
 use crate::node::NodeHealth;
-use crate::object::{patch, warning};
+use crate::object::{delete, notice, patch, warning};
 use crate::pod::PodEntry;
 use crate::relocation::allowed_surge;
 use crate::workload::{Owner, min_ready};
@@ -24,11 +24,10 @@ pub(super) fn replaced(context: Context<'_>, set: &Owner<'_>, counts: &Counts) -
     if counts.moving == 0 {
         return Vec::new();
     }
-    let mut available = counts.available;
+    let mut available = counts.available - counts.with_stand_in.available;
     let mut replaced = Vec::new();
-    for entry in pods(context, set).filter(|entry| entry.is_moving()) {
-        let since = entry.pod.available_at(min_ready(set.value));
-        let own = usize::from(since.is_some_and(|since| since <= context.now.wall));
+    for entry in pods(context, set).filter(|entry| entry.is_moving() && !entry.has_stand_in()) {
+        let own = usize::from(entry.is_available(min_ready(set.value), context.now.wall));
         if available >= counts.replicas + own {
             available -= own;
             replaced.push(entry.clone());
@@ -37,15 +36,81 @@ pub(super) fn replaced(context: Context<'_>, set: &Owner<'_>, counts: &Counts) -
     replaced
 }
 
-/// Ends all moves. The replacements are then surplus, and go first because they are unavailable.
+/// Whether a pod has a stand-in that it still needs. That has no time limit, because it ends with
+/// the pod's eviction or its node's return.
+fn needs_stand_in(context: Context<'_>, entry: &PodEntry) -> bool {
+    let node = || NodeHealth::under(context.view, &entry.object);
+    entry.has_stand_in() && node().is_none_or(|node| node.is_suspect)
+}
+
+/// Returns the moving pods that wait for another pod or for their own readiness.
+fn waiting<'a>(
+    context: Context<'a>,
+    set: &Owner<'_>,
+) -> impl Iterator<Item = &'a PodEntry> + use<'a> {
+    pods(context, set).filter(move |entry| entry.is_moving() && !needs_stand_in(context, entry))
+}
+
+/// Whether [`MOVE_TIME_MAX`] applies to any pod of the set.
+pub(super) fn is_any_waiting(context: Context<'_>, set: &Owner<'_>, counts: &Counts) -> bool {
+    counts.moving > 0 && waiting(context, set).next().is_some()
+}
+
+/// Deletes one stand-in after a false alarm, and leaves the pod that it stood in for as it was.
+///
+/// Nothing marks a stand-in, because it becomes an ordinary replica after a real loss. It is the
+/// set's youngest pod on another node.
+pub(super) fn dismiss_stand_in(
+    context: Context<'_>,
+    set: &Owner<'_>,
+    counts: &Counts,
+) -> Option<Vec<Action>> {
+    if counts.with_stand_in.active == 0 {
+        return None;
+    }
+    let is_available =
+        |entry: &PodEntry| entry.is_available(min_ready(set.value), context.now.wall);
+    let mut returned = waiting(context, set).filter(|entry| entry.has_stand_in());
+    returned.find_map(|original| {
+        let node = &original.pod.spec.node_name;
+        let stand_in = pods(context, set)
+            .filter(|it| it.is_active() && !it.is_moving() && it.pod.spec.node_name != *node)
+            .max_by_key(|it| (it.object.metadata().creation_timestamp, !is_available(it)))
+            .filter(|_| counts.active >= counts.desired);
+        let Some(stand_in) = stand_in else {
+            return Some(vec![unmark(original)]);
+        };
+        // The pods of a node that was lost take a moment to become ready again.
+        if is_available(stand_in) && !is_available(original) {
+            return None;
+        }
+        let name = &stand_in.object.key().name;
+        let message = format!("Deleting the stand-in {name}, because node {node} responds again");
+        let is_deleted = [stand_in.object.key().clone()];
+        Some(vec![
+            delete(&stand_in.object, None),
+            unmark(original).after(is_deleted.clone()),
+            notice(&original.object, "Staying", message).after(is_deleted),
+        ])
+    })
+}
+
+fn unmark(entry: &PodEntry) -> Action {
+    let unmarked = json!({"metadata": {"annotations": {MOVING_ANNOTATION: null}}});
+    patch(&entry.object, None, unmarked)
+}
+
+/// Ends the moves that wait. Their sets then have surplus pods, and the unavailable ones go first.
 pub(super) fn cancel(context: Context<'_>, set: &Owner<'_>) -> Vec<Action> {
     let cancel = |entry: &PodEntry| {
-        let unmarked = json!({"metadata": {"annotations": {MOVING_ANNOTATION: null}}});
-        let message = "The pod stays, because no replacement has become available";
-        patch(&entry.object, None, unmarked).then(warning(&entry.object, "FailedMove", message))
+        let message = if entry.has_stand_in() {
+            "The pod has not become available again since its node returned"
+        } else {
+            "The pod stays, because no replacement has become available"
+        };
+        unmark(entry).then(warning(&entry.object, "FailedMove", message))
     };
-    let moving = pods(context, set).filter(|entry| entry.is_moving());
-    moving.flat_map(cancel).collect()
+    waiting(context, set).flat_map(cancel).collect()
 }
 
 /// Whether a set that allows no extra pod has one that is still exiting, either on a stopping node

@@ -27,12 +27,23 @@ pub(super) struct Counts {
     ready: usize,
     pub(super) terminating: usize,
     pub(super) moving: usize,
+    /// The moving pods that have a stand-in. The status leaves them out, as it does deleted pods,
+    /// because they are probably gone. A rollout thus neither relies on them nor waits for them.
+    pub(super) with_stand_in: Share,
     /// The time until the next pod becomes available through `minReadySeconds` alone.
     pub(super) next: Option<Duration>,
 }
 
+/// How much some pods contribute to the counts of their set.
+#[derive(Debug, Default)]
+pub(super) struct Share {
+    pub(super) active: usize,
+    ready: usize,
+    pub(super) available: usize,
+}
+
 impl Counts {
-    /// Sums the set's cohorts without reading individual pods.
+    /// Sums the set's cohorts without reading individual pods, unless one is moving.
     pub(super) fn of(context: Context<'_>, object: &Object, value: &Value) -> Self {
         let template =
             LabelSelector::from_map(Workload(value).spec().template().metadata().labels().json());
@@ -51,6 +62,15 @@ impl Counts {
             counts.ready += cohort.ready;
             counts.terminating += cohort.terminating;
             counts.next = counts.next.into_iter().chain(next).min();
+            if cohort.moving == 0 {
+                continue;
+            }
+            for entry in cohort.pods().filter(|entry| entry.has_stand_in()) {
+                let is_available = entry.is_available(min_ready(value), context.now.wall);
+                counts.with_stand_in.active += 1;
+                counts.with_stand_in.ready += usize::from(entry.pod.is_ready());
+                counts.with_stand_in.available += usize::from(is_available);
+            }
         }
         let replicas = Workload(value).spec().replicas().unwrap_or(1);
         counts.replicas = usize::try_from(replicas).unwrap_or(0);
@@ -88,11 +108,13 @@ pub(super) fn of(
         ),
         None => remove_condition(&mut conditions, "ReplicaFailure"),
     }
+    let absent = &counts.with_stand_in;
+    let replicas = counts.active - absent.active;
     let desired = json!({
-        "replicas": counts.active,
-        "fullyLabeledReplicas": count(counts.labeled as i64),
-        "readyReplicas": count(counts.ready as i64),
-        "availableReplicas": count(counts.available as i64),
+        "replicas": replicas,
+        "fullyLabeledReplicas": count(counts.labeled.min(replicas) as i64),
+        "readyReplicas": count((counts.ready - absent.ready) as i64),
+        "availableReplicas": count((counts.available - absent.available) as i64),
         // A ReplicationController has no such field.
         "terminatingReplicas": (object.key().resource == REPLICA_SETS).then_some(counts.terminating),
         "observedGeneration": count(object.metadata().generation),

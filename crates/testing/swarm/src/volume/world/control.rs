@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coracle_api::cluster::settings::NODE_SUSPICION;
 use coracle_base::{Instant, Timestamp};
 use coracle_volume::placement::{
     CopyState, Demand, Identity, NodeState, Observed, Placement, Report,
@@ -84,6 +85,7 @@ impl World {
         for (node, member) in &self.control.members {
             let state = NodeState {
                 ready: self.now < member.seen_at + GRACE,
+                suspect: self.now >= member.seen_at + NODE_SUSPICION,
                 eligible: true,
                 leaving: member.is_leaving,
                 copies: 0,

@@ -1,0 +1,290 @@
+//! What a connection to a Service needs to know when the machine of one of its pods falls silent.
+//!
+//! A new connection [waits](expects_replacement) for the pod that takes over. An open one is
+//! [ended](end_when) once that pod serves, so that its client connects again.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
+use coracle_api::resources::{NODES, PODS, REPLICA_SETS, STATEFUL_SETS};
+use coracle_api::typed::{Node, Workload};
+use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
+use coracle_api::workload::pod::{is_declared, is_terminal};
+use coracle_api::workload::taint::UNREACHABLE;
+use coracle_api::{Object, ObjectKey};
+use coracle_base::Timestamp;
+use coracle_runtime::ByteStream;
+use coracle_store::View;
+use futures_io::{AsyncRead, AsyncWrite};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// How long after a node has become suspect its pods may still be failing over.
+const FAILOVER_MAX: Duration = Duration::from_mins(1);
+/// How long after a lost node has returned its pods may still be about to become ready again.
+const RETURN_MAX: Duration = Duration::from_secs(5);
+
+/// What the cluster says about a node. The view caches this for each version of the Node.
+#[derive(Debug, Deserialize)]
+#[serde(from = "Value")]
+struct NodeRecord {
+    fails_over: bool,
+    is_suspect: bool,
+    suspect_since: Option<Timestamp>,
+    ready_since: Option<Timestamp>,
+}
+
+impl From<Value> for NodeRecord {
+    fn from(value: Value) -> Self {
+        let node = Node(&value);
+        let taints = node.spec().taints().filter(|it| it.key == UNREACHABLE);
+        let ready_since = node.ready().last_transition_time();
+        Self {
+            fails_over: is_declared(&value, FEATURE_FAST_FAILOVER),
+            is_suspect: node.is_suspect(),
+            suspect_since: taints.filter_map(|taint| taint.time_added).min(),
+            ready_since: ready_since.filter(|_| node.is_ready()),
+        }
+    }
+}
+
+fn record_of(view: &View, node: &str) -> Option<Arc<NodeRecord>> {
+    view.typed(&ObjectKey::new(NODES, "", node))
+}
+
+/// Whether the cluster would notice within seconds that this node is silent.
+pub(crate) fn fails_over(view: &View, node: &str) -> bool {
+    record_of(view, node).is_some_and(|record| record.fails_over)
+}
+
+/// See [`Node::is_suspect`].
+pub(crate) fn is_suspect(view: &View, node: &str) -> bool {
+    record_of(view, node).is_some_and(|record| record.is_suspect)
+}
+
+/// The members' nodes that have recently fallen silent or returned, each with the time.
+#[derive(Debug, Default)]
+struct Disruptions<'a> {
+    silent: BTreeMap<&'a str, Timestamp>,
+    returned: BTreeMap<&'a str, Timestamp>,
+}
+
+impl<'a> Disruptions<'a> {
+    fn of(view: &'a View, now: Timestamp) -> Self {
+        let mut disruptions = Self::default();
+        for node in view.list(&NODES, None) {
+            // The labels save decoding thousands of fake nodes.
+            let labels = &node.metadata().labels;
+            if !labels.contains_key(CONTROL_PLANE_ROLE) && !labels.contains_key(WORKER_ROLE) {
+                continue;
+            }
+            let name: &str = &node.key().name;
+            let Some(record) = record_of(view, name).filter(|record| record.fails_over) else {
+                continue;
+            };
+            if let Some(since) = record.suspect_since.filter(|it| now < *it + FAILOVER_MAX) {
+                disruptions.silent.insert(name, since);
+            }
+            if let Some(since) = record.ready_since.filter(|it| now < *it + RETURN_MAX) {
+                disruptions.returned.insert(name, since);
+            }
+        }
+        disruptions
+    }
+
+    /// Whether a pod is on a silent node, may be replacing one that was, or has outlasted an outage.
+    fn concern(&self, pod: &Object) -> bool {
+        let node = pod.attribute("spec.nodeName");
+        let created = pod.metadata().creation_timestamp.unwrap_or(Timestamp::EPOCH);
+        self.silent.contains_key(node)
+            || self.silent.values().any(|since| created >= *since)
+            || self.returned.get(node).is_some_and(|since| created < *since)
+    }
+}
+
+/// Whether a Service with this selector lacks a pod only because a machine has just fallen silent.
+/// That is not so if it simply has no pods, or if they fail for a reason of their own.
+pub(crate) fn expects_replacement(
+    view: &View,
+    namespace: &str,
+    selector: &BTreeMap<String, String>,
+    now: Timestamp,
+) -> bool {
+    let disruptions = Disruptions::of(view, now);
+    if selector.is_empty() || (disruptions.silent.is_empty() && disruptions.returned.is_empty()) {
+        return false;
+    }
+    let is_selected = |pod: &Object| {
+        let labels = &pod.metadata().labels;
+        let mut wanted = selector.iter();
+        wanted.all(|(name, value)| labels.get(name) == Some(value))
+    };
+    let pods: Vec<&Arc<Object>> = view
+        .list(&PODS, Some(namespace))
+        .filter(|pod| is_selected(pod))
+        .filter(|pod| !pod.is_terminating() && !is_terminal(pod.attribute("status.phase")))
+        .collect();
+    if !pods.is_empty() {
+        return pods.iter().any(|pod| disruptions.concern(pod));
+    }
+
+    // The old pod may have been deleted, and its replacement not created yet.
+    let wants_pods = |set: &Object| {
+        let value = set.value(None);
+        let spec = Workload(&value).spec();
+        let labels = spec.template().metadata().labels();
+        let mut wanted = selector.iter();
+        spec.replicas() != Some(0)
+            && wanted.all(|(name, value)| labels.get(name) == Some(value.as_str()))
+    };
+    let sets = view.list(&REPLICA_SETS, Some(namespace));
+    let mut sets = sets.chain(view.list(&STATEFUL_SETS, Some(namespace)));
+    !disruptions.silent.is_empty() && sets.any(|set| wants_pods(set))
+}
+
+/// Wraps a stream so that a read or write that waits fails once `end` completes.
+pub(crate) fn end_when(stream: ByteStream, end: BoxFuture<'static, ()>) -> ByteStream {
+    let end = end.shared();
+    Box::pin(Ending {
+        stream,
+        while_reading: End(Some(end.clone())),
+        while_writing: End(Some(end)),
+    })
+}
+
+/// Each direction has its own [`End`], because two different tasks may be waiting.
+struct Ending {
+    stream: ByteStream,
+    while_reading: End,
+    while_writing: End,
+}
+
+/// Holds `None` once the end has come.
+struct End(Option<Shared<BoxFuture<'static, ()>>>);
+
+impl End {
+    /// Returns the result of a poll of the stream, or the error that replaces its wait.
+    fn unless_ready<T>(
+        &mut self,
+        polled: Poll<io::Result<T>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<T>> {
+        if polled.is_ready() {
+            return polled;
+        }
+        self.0.take_if(|end| end.poll_unpin(cx).is_ready());
+        if self.0.is_some() {
+            return Poll::Pending;
+        }
+        let message = "the pod's machine does not respond, and another pod serves in its place";
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionReset, message)))
+    }
+}
+
+impl AsyncRead for Ending {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let polled = self.stream.as_mut().poll_read(cx, buffer);
+        self.while_reading.unless_ready(polled, cx)
+    }
+}
+
+impl AsyncWrite for Ending {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let polled = self.stream.as_mut().poll_write(cx, bytes);
+        self.while_writing.unless_ready(polled, cx)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffers: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let polled = self.stream.as_mut().poll_write_vectored(cx, buffers);
+        self.while_writing.unless_ready(polled, cx)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let polled = self.stream.as_mut().poll_flush(cx);
+        self.while_writing.unless_ready(polled, cx)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let polled = self.stream.as_mut().poll_close(cx);
+        self.while_writing.unless_ready(polled, cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::view_of;
+
+    /// When the node `silent` became suspect.
+    const SUSPECTED: Duration = Duration::from_hours(1);
+
+    fn at(time: Duration) -> Timestamp {
+        Timestamp::EPOCH + time
+    }
+
+    fn pod(node: &str, created: Duration) -> Value {
+        let created = at(created).rfc3339();
+        json!({
+            "kind": "Pod",
+            "metadata": {"namespace": "default", "name": "web", "labels": {"app": "web"}, "creationTimestamp": created},
+            "spec": {"nodeName": node},
+        })
+    }
+
+    fn set(replicas: u32) -> Value {
+        json!({
+            "kind": "ReplicaSet",
+            "metadata": {"namespace": "default", "name": "web"},
+            "spec": {"replicas": replicas, "template": {"metadata": {"labels": {"app": "web"}}}},
+        })
+    }
+
+    /// Whether a Service that selects this object waits, so long after the suspicion.
+    fn waits(object: Value, after: Duration) -> bool {
+        let taint = json!({"key": UNREACHABLE, "effect": "NoSchedule", "timeAdded": at(SUSPECTED).rfc3339()});
+        let node = json!({
+            "kind": "Node",
+            "metadata": {"name": "silent", "labels": {CONTROL_PLANE_ROLE: ""}},
+            "spec": {"taints": [taint]},
+            "status": {"declaredFeatures": [FEATURE_FAST_FAILOVER]},
+        });
+        let selector = BTreeMap::from([("app".into(), "web".into())]);
+        let view = view_of(&[node, object]);
+        expects_replacement(&view, "default", &selector, at(SUSPECTED + after))
+    }
+
+    #[test]
+    fn a_service_waits_through_each_step_of_a_failover_but_not_for_ever() {
+        for step in [pod("silent", Duration::ZERO), set(1), pod("", SUSPECTED)] {
+            assert!(waits(step.clone(), Duration::ZERO), "{step}");
+            assert!(!waits(step.clone(), FAILOVER_MAX), "{step}");
+        }
+    }
+
+    #[test]
+    fn a_service_without_pods_or_with_troubles_of_its_own_does_not_wait() {
+        assert!(!waits(set(0), Duration::ZERO));
+        assert!(!waits(pod("healthy", Duration::ZERO), Duration::ZERO));
+    }
+}
