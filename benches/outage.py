@@ -2,15 +2,17 @@
 """Measures the outage that a client on a fourth machine sees at one address, with default settings.
 
 Each machine is a network namespace with its own Docker Engine. The machine that goes away leads,
-holds the address, runs every pod and writes every claim.
+holds the address, runs the only replica of each workload but `replicas`, and writes every claim.
 
 It needs root, dockerd, FUSE, kubectl, iptables, tc, a static busybox and Debian's PostgreSQL.
 """
 
 import argparse
+import concurrent.futures
 import contextlib
 import http.client
 import json
+import math
 import os
 import signal
 import socket
@@ -25,14 +27,14 @@ from pathlib import Path
 ADDRESS = "10.77.0.50"
 IMAGE = "example.com/programs:1"
 DATABASE = "sqlite.default.deployment.sqlite"
-NODE_PORTS = {"guest": 30080, "container": 30081, "sqlite": 30082, "postgresql": 30083}
-CONNECT_TIMEOUT = 3.5
-RESPONSE_TIMEOUT = 2
+NODE_PORTS = {"guest": 30080, "container": 30081, "sqlite": 30082, "postgresql": 30083, "replicas": 30084}
+# How many seconds a request waits for its connection, and then for its response.
+PATIENCE = 30
 # Longer than a failover with Kubernetes' timings.
 WAIT_MAX = 480
 # An outage has ended once every client has had this many responses in a row.
 STREAK = 30
-GAP_SECONDS = 3
+GAP_SECONDS = range(2, 8)
 # The time for background work, such as compiling, before a measurement.
 SETTLE_SECONDS = 15
 POSTGRESQL = """
@@ -155,7 +157,8 @@ def manifest(workload, name):
     }
     objects = [{"apiVersion": "apps/v1", "kind": "Deployment", "spec": spec}]
     port, variables = 8080, {}
-    if workload == "guest":
+    if workload in ("guest", "replicas"):
+        spec["replicas"] = 3 if workload == "replicas" else 1
         container["image"] = "coracle.dev/examples/web:v1"
         port, variables = 3000, {"DB_HOST": "db", "DB_USER": "express", "DB_PASSWORD": "correct-horse"}
     elif workload == "sqlite":
@@ -187,40 +190,64 @@ def manifest(workload, name):
 
 
 class Client(threading.Thread):
-    """Sends one request at a time. Each request to a database commits a row."""
+    """Starts requests at a fixed rate, and repeats none. Each request to a database commits a row.
+
+    PostgreSQL's requests share a session, so they take turns.
+    """
 
     def __init__(self, workload, host, pause):
         super().__init__(daemon=True)
         self.workload, self.host, self.pause = workload, host, pause
         self.session = None
         self.done = threading.Event()
+        self.lock = threading.Lock()
         self.reset()
         self.start()
 
     def reset(self):
         self.answered_at = time.monotonic()
-        self.longest_gap = self.failures = self.streak = 0
+        self.longest_gap = self.streak = self.requests = 0
+        # The start, the end and the error of each failed request.
+        self.failures = []
 
     def run(self):
-        request = self.insert if self.workload == "postgresql" else self.fetch
-        while not self.done.wait(self.pause):
-            try:
-                request()
-            except (OSError, http.client.HTTPException, struct.error):
-                self.session = None
-                self.failures += 1
-                self.streak = 0
-            else:
-                now = time.monotonic()
-                self.longest_gap = max(self.longest_gap, now - self.answered_at)
-                self.answered_at = now
-                self.streak += 1
+        with concurrent.futures.ThreadPoolExecutor(math.ceil(2 * PATIENCE / self.pause)) as threads:
+            while not self.done.wait(self.pause):
+                if self.workload == "postgresql":
+                    self.attempt(self.insert)
+                else:
+                    threads.submit(self.attempt, self.fetch)
         self.session = None
 
+    def attempt(self, request):
+        began = time.monotonic()
+        try:
+            request()
+        except (OSError, http.client.HTTPException, struct.error) as error:
+            self.session = None
+            self.failures.append((began, time.monotonic(), repr(error)))
+            self.streak = 0
+            return
+        with self.lock:
+            now = time.monotonic()
+            self.longest_gap = max(self.longest_gap, now - self.answered_at)
+            self.answered_at = now
+            self.requests += 1
+            self.streak += 1
+
+    def report(self, row, cuts):
+        """Prints the result. A request that was under way at one of the cuts is not a new one."""
+        new = [it for it in self.failures if not any(it[0] < cut < it[1] for cut in cuts)]
+        print(
+            f"{row}, {self.workload}: longest gap {self.longest_gap:.2f} s, {self.requests} responses,",
+            f"{len(new)} new requests failed, and {len(self.failures) - len(new)} that were under way",
+        )
+        for began, ended, error in new[:5]:
+            cut = max((cut for cut in cuts if cut <= began), default=began)
+            print(f"  from {began - cut:.2f} to {ended - cut:.2f} s after a cut: {error}")
+
     def dial(self):
-        stream = socket.create_connection((self.host, NODE_PORTS[self.workload]), CONNECT_TIMEOUT)
-        stream.settimeout(RESPONSE_TIMEOUT)
-        return stream
+        return socket.create_connection((self.host, NODE_PORTS[self.workload]), PATIENCE)
 
     def fetch(self):
         with contextlib.closing(http.client.HTTPConnection(self.host)) as connection:
@@ -253,6 +280,7 @@ class Cluster:
     def __init__(self, options, directory, cleanup):
         self.options, self.cleanup = options, cleanup
         self.databases = 0
+        self.cuts = []
         run(*"ip link add hub address 02:00:00:00:00:fe up type bridge".split())
         run(*"ip addr add 10.77.0.254/24 dev hub".split())
         self.machines = [Machine(n, options.program, directory, cleanup) for n in (1, 2, 3)]
@@ -273,9 +301,6 @@ class Cluster:
             machine.start(f"join {first.address}:6443 --token {token}")
         until("all members vote", lambda: "learner" not in first.coracle("members"))
         first.coracle("image import todo:v1", options.todo)
-        self.has_address = "--address" in first.coracle("settings --help")
-        if not self.has_address:
-            print("This version has no shared address, so the client asks a survivor.")
 
     def holder(self):
         return next((it for it in self.machines if it.holds_address()), None)
@@ -291,8 +316,7 @@ class Cluster:
         # The oldest member remains the writer of a database while that gets its copies.
         victim = self.machines[0]
         victim.coracle(f"members transfer-leader {victim.name}")
-        if self.has_address:
-            until("it holds the address", lambda: self.elect_holder() is victim)
+        until("it holds the address", lambda: self.elect_holder() is victim)
         others = [it.name for it in self.machines if it is not victim]
         victim.run("kubectl cordon", *others)
         # No command moves the writer of a database, so each measurement gets a new one.
@@ -305,9 +329,11 @@ class Cluster:
             victim.coracle("apply -f -", input=manifest(workload, name))
         with self.clients(pause=0.1):
             victim.run("kubectl uncordon", *others)
+        if "replicas" in self.options.workloads:
+            victim.run("kubectl delete --cascade=foreground deployment replicas")
+            victim.coracle("apply --wait -f -", input=manifest("replicas", "replicas"))
         until("every claim has its copies", self.is_replicated)
-        # Earlier versions fetch an image only when a pod needs it.
-        if self.has_address and {"container", "postgresql"} & set(self.options.workloads):
+        if {"container", "postgresql"} & set(self.options.workloads):
             for machine in self.machines:
                 until("the image is copied", lambda: machine.run("docker image inspect", IMAGE))
         time.sleep(SETTLE_SECONDS)
@@ -321,25 +347,30 @@ class Cluster:
 
     @contextlib.contextmanager
     def clients(self, pause):
-        host = ADDRESS if self.has_address else self.machines[1].address
-        clients = [Client(workload, host, pause) for workload in self.options.workloads]
+        clients = [Client(workload, ADDRESS, pause) for workload in self.options.workloads]
         until("every workload responds", lambda: all(it.streak >= 3 for it in clients))
         for client in clients:
             client.reset()
         yield clients
         for client in clients:
             client.done.set()
+        for client in clients:
+            client.join()
+
+    def disconnect(self, machine):
+        machine.connect(False)
+        self.cuts.append(time.monotonic())
 
     def measure(self, row, fault):
         """Prints the outages that a fault of one machine causes, and returns that machine."""
         victim = self.concentrate()
-        with self.clients(pause=0.05) as clients:
+        with self.clients(pause=0.1) as clients:
             fault(victim)
             for client in clients:
                 client.streak = 0
             until("the outage ends", lambda: all(it.streak >= STREAK for it in clients))
-        for it in clients:
-            print(f"{row}, {it.workload}: {it.longest_gap:.2f} s, {it.failures} failed requests")
+        for client in clients:
+            client.report(row, self.cuts)
         return victim
 
     def until_recovered(self):
@@ -361,7 +392,7 @@ class Cluster:
 
     def cut(self):
         def freeze(machine):
-            machine.connect(False)
+            self.disconnect(machine)
             machine.member.send_signal(signal.SIGSTOP)
 
         victim = self.measure("power cut", freeze)
@@ -369,24 +400,21 @@ class Cluster:
         victim.member.send_signal(signal.SIGCONT)
         self.until_recovered()
 
-    def history(self):
-        """Returns a line for each pod, start of a container, writer and change of a node."""
-        objects = self.machines[0].objects
-        lines = set()
-        for pod in objects("pods"):
-            restarts = [it["restartCount"] for it in pod["status"].get("containerStatuses", [])]
-            lines.add(f"pod {pod['metadata']['name']} with {restarts} restarts")
-        for event in objects("events --all-namespaces"):
-            if event["reason"] in ("NodeNotReady", "WriterAssigned", "SuccessfulCreate"):
-                subject = event["involvedObject"]["name"]
-                lines.add(f"{event['lastTimestamp']} {subject}: {event['message']}")
-        return lines
+    def pods(self):
+        pods = self.machines[0].objects("pods")
+        return {it["metadata"]["name"] for it in pods if "deletionTimestamp" not in it["metadata"]}
+
+    def count_events(self, reason):
+        events = self.machines[0].objects("events --all-namespaces")
+        return sum(it.get("count", 1) for it in events if it["reason"] == reason)
 
     def needless(self):
         holder = self.concentrate()
-        before = self.history()
+        pods = self.pods()
+        reasons = ["TaintManagerEviction", "VolumeFailover", "NodeNotReady", "Staying", "WriterAssigned"]
+        before = {reason: self.count_events(reason) for reason in reasons}
         moves = 0
-        with self.clients(pause=2), contextlib.ExitStack() as faults:
+        with self.clients(pause=0.1) as clients, contextlib.ExitStack() as faults:
             for _ in range(self.options.loops):
                 faults.callback(end, holder.spawn("loops.log", "sh", "-c", "while :; do :; done"))
             for machine in self.machines:
@@ -398,15 +426,18 @@ class Cluster:
                 faults.callback(machine.run, "tc qdisc del dev eth0 root")
             for minute in range(self.options.minutes):
                 machine = self.machines[minute % len(self.machines)]
-                machine.connect(False)
-                time.sleep(GAP_SECONDS)
+                # Each machine meets each length of a gap.
+                gap = GAP_SECONDS[(minute + minute // len(GAP_SECONDS)) % len(GAP_SECONDS)]
+                self.disconnect(machine)
+                time.sleep(gap)
                 machine.connect(True)
-                time.sleep(60 - GAP_SECONDS)
+                time.sleep(60 - gap)
                 previous, holder = holder, self.holder() or holder
                 moves += holder is not previous
-        changes = sorted(self.history() - before)
-        print(f"in {self.options.minutes} minutes: {moves} moves of the address, and", end=" ")
-        print(f"{len(changes)} changes of pods, writers and nodes", *changes, sep="\n  ")
+        for client in clients:
+            client.report("gaps", self.cuts)
+        print(f"{moves} moves of the address; pods that are gone: {sorted(pods - self.pods())}")
+        print("Events:", {reason: self.count_events(reason) - before[reason] for reason in reasons})
 
 
 def main():

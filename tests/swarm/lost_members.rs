@@ -1,5 +1,6 @@
 //! With default settings, the pods of a lost member are replaced in seconds, and no others are.
 
+use coracle_api::typed::Pod;
 use coracle_swarm::{Propagation, Side, TestCluster, Wants, Who};
 use serde_json::Value;
 
@@ -29,6 +30,19 @@ fn staying(c: &TestCluster) -> Vec<Value> {
         .collect()
 }
 
+/// Checks that none of these pods is being deleted. They may have stand-ins.
+#[track_caller]
+fn assert_none_evicted(c: &TestCluster, pods: &[Value]) {
+    let staying = staying(c);
+    assert!(pods.iter().all(|pod| staying.contains(pod)), "{staying:?}");
+}
+
+fn ready_beside(c: &TestCluster, node: &str) -> usize {
+    let pods = c.list("pods");
+    let elsewhere = pods.iter().filter(|pod| pod["spec"]["nodeName"] != node);
+    elsewhere.filter(|pod| Pod(pod).is_ready()).count()
+}
+
 fn has_event(c: &TestCluster, reason: &str, name: &str) -> bool {
     let mut events = c.list("events").into_iter();
     events.any(|event| event["reason"] == reason && event["involvedObject"]["name"] == name)
@@ -45,12 +59,93 @@ fn on_the_first_node(workloads: &str) -> TestCluster {
 }
 
 #[test]
-fn the_pods_of_a_leader_that_loses_power_run_elsewhere_within_13_seconds() {
+fn a_stand_in_serves_within_four_seconds_of_a_leaders_power_cut_and_later_becomes_the_replica() {
     let mut c = machines(3, 0);
     let before = staying(&c);
     let leader = c.who(Who::Leader);
+    let node = c.node_of(leader);
     c.power_off(leader);
-    c.run_until_within(secs(13), |c| staying(c) != before && ready_pods(c) == 3);
+    c.run_until_within(secs(4), |c| ready_beside(c, &node) == 3);
+    let with_stand_in = staying(&c);
+
+    c.run_for(secs(20));
+    assert_none_evicted(&c, &before);
+    let status = c.get("deployment/web").unwrap()["status"].clone();
+    assert_eq!([&status["replicas"], &status["availableReplicas"]], [3, 3]);
+
+    c.run_until_within(secs(30), |c| staying(c).len() == 3);
+    assert!(staying(&c).iter().all(|pod| with_stand_in.contains(pod)));
+    assert_eq!(ready_beside(&c, &node), 3);
+}
+
+#[test]
+fn a_gap_costs_one_spare_pod_and_leaves_every_replica_where_it_was() {
+    let mut c = machines(3, 0);
+    let before = staying(&c);
+    for gap in [4, 7, 20] {
+        for member in c.member_ids() {
+            c.cut(member, Side::But(member));
+            c.run_for(secs(gap));
+            assert_eq!(staying(&c).len(), 4, "a gap of {gap} s");
+            c.heal();
+            c.run_for(secs(15));
+            assert_eq!(staying(&c), before, "a gap of {gap} s");
+            assert_eq!(ready_pods(&c), 3);
+        }
+    }
+}
+
+#[test]
+fn the_survivor_of_two_machines_starts_a_stand_in_at_once() {
+    let mut c = machines(1, 0);
+    let learner = c.join_machine(Wants::Auto);
+    c.run_for(secs(5));
+    c.apply("deployment/web replicas=2");
+    c.run_until_within(mins(1), |c| ready_pods(c) == 2);
+    let before = staying(&c);
+    let node = c.node_of(learner);
+    assert_eq!(ready_beside(&c, &node), 1);
+    c.power_off(learner);
+    c.run_until_within(secs(4), |c| ready_beside(c, &node) == 2);
+    c.run_for(mins(4));
+    assert_none_evicted(&c, &before);
+    c.run_until_within(mins(2), |c| staying(c).len() == 2);
+    assert_eq!(ready_beside(&c, &node), 2);
+}
+
+#[test]
+fn a_pod_gets_no_stand_in_if_it_has_data_or_its_workload_or_quota_allows_no_second_one() {
+    let rolling_with_data =
+        with_own_volume("ReadWriteMany", "").replace("spec.strategy.type=Recreate", "");
+    for workload in [
+        rolling_with_data.as_str(),
+        RECREATED,
+        "statefulset/db replicas=1",
+        "deployment/web replicas=1 spec.strategy.rollingUpdate.maxSurge=0 spec.strategy.rollingUpdate.maxUnavailable=1",
+        "resourcequota/one spec.hard.pods=\"1\"\ndeployment/web replicas=1",
+    ] {
+        let mut c = on_the_first_node(workload);
+        let before = staying(&c);
+        assert_eq!(before.len(), 1, "{workload}");
+        c.cut_node("node-1");
+        c.run_for(secs(6));
+        assert_eq!(staying(&c), before, "{workload}");
+        assert!(!has_event(&c, "Moving", before[0].as_str().unwrap()));
+    }
+}
+
+#[test]
+fn a_rollout_finishes_although_a_pod_has_a_stand_in() {
+    let mut c = on_the_first_node("deployment/web replicas=1 image=v1");
+    c.cut_node("node-1");
+    c.run_until_within(secs(4), |c| ready_beside(c, "node-1") == 1);
+    c.apply("deployment/web image=v2");
+    c.run_until_within(secs(15), |c| {
+        let status = &c.get("deployment/web").unwrap()["status"];
+        let counts = ["replicas", "updatedReplicas", "availableReplicas"];
+        status["observedGeneration"] == 2 && counts.iter().all(|count| status[count] == 1)
+    });
+    assert_eq!(staying(&c).len(), 1);
 }
 
 #[test]
@@ -110,11 +205,11 @@ fn a_sole_voter_that_loses_a_learner_and_a_worker_at_once_evicts_nobody() {
     c.cut_machines(voter, learner);
     c.cut_machines(voter, c.worker_ids()[0]);
     c.run_for(mins(2));
-    assert_eq!(staying(&c), before);
+    assert_none_evicted(&c, &before);
 }
 
 #[test]
-fn the_only_node_that_a_leader_still_hears_gets_no_pods_even_if_the_others_return_one_by_one() {
+fn the_only_node_that_a_leader_still_hears_keeps_no_pods_even_if_the_others_return_one_by_one() {
     let mut c = on_the_first_node("deployment/web replicas=1 image=v1");
     let before = staying(&c);
     c.cut_node("node-1");
@@ -146,7 +241,7 @@ fn pods_that_can_run_nowhere_else_outlast_an_outage_of_their_node() {
 }
 
 #[test]
-fn a_pod_is_evicted_once_another_node_can_take_it() {
+fn a_pod_is_replaced_once_another_node_can_take_it() {
     let mut c = on_the_first_node("deployment/web replicas=1 image=v1");
     let before = staying(&c);
     c.apply("node/node-2 spec.unschedulable=true\nnode/node-3 spec.unschedulable=true");

@@ -16,6 +16,7 @@ use crate::harness::{Advice, Docker, IMAGE, Test, eventually};
 use crate::tests;
 
 tests! {
+    a_closed_lid_fails_no_new_request_and_ends_the_open_connections: [Kubectl, Namespaces, Program("curl"), Members(3)],
     the_owner_is_told_that_the_address_ends_with_the_majority: [Namespaces, Program("curl"), Members(3)],
     a_restored_cluster_gets_the_address_and_the_name_only_when_its_owner_says_so: [Namespaces, Program("curl"), Members(3)],
     the_address_reaches_a_local_service_on_another_machine: [Namespaces, Program("curl"), Members(3)],
@@ -29,7 +30,7 @@ tests! {
 }
 
 /// The others need Avahi, Engines or minutes, so they run only if the first argument names this module.
-pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(6).0;
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(7).0;
 
 const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
 const ADDRESS: &str = "192.168.1.50";
@@ -44,7 +45,7 @@ const WORKLOADS: [(&str, u16); 4] = [
 ];
 const INGRESS: &str = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web}, \
                        spec: {defaultBackend: {service: {name: web, port: {number: 3000}}}}}";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -176,6 +177,57 @@ fn get(host: &str, port: u16) -> io::Result<()> {
         Ok(())
     } else {
         Err(io::Error::other(response))
+    }
+}
+
+fn a_closed_lid_fails_no_new_request_and_ends_the_open_connections() {
+    let machines = Machines::with_address();
+    // This workload allows no stand-in, so its clients wait for the eviction.
+    let recreated =
+        manifest("recreated", PINNED).replace("replicas: 1", "strategy: {type: Recreate}");
+    let unused = manifest("unused", WEB).replace("replicas: 1", "replicas: 0");
+    let victim = eventually("a machine has the address", || {
+        machines.holders().pop().ok_or(())
+    });
+    let [survivor, third] = [1, 2].map(|offset| (victim + offset) % VISITOR);
+    let others = format!("{} {}", NAMES[survivor], NAMES[third]);
+    machines.run(0, &format!("kubectl cordon {others}")).ok();
+    machines.apply(&[manifest("single", SINGLE), recreated, unused].join("---\n"));
+    machines.run(0, &format!("kubectl uncordon {others}")).ok();
+    let survivor = format!("192.168.1.1{survivor}");
+    let hosts = &machines.hosts;
+    let mut open = eventually("a connection through another machine is open", || {
+        let mut stream =
+            hosts.inside(VISITOR, || TcpStream::connect((survivor.as_str(), SINGLE)))?;
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: home\r\n\r\n")?;
+        stream.read_exact(&mut [0])?;
+        io::Result::Ok(stream)
+    });
+
+    hosts.plug(victim, false);
+    // A Service that simply has no pods refuses, instead of letting its client time out.
+    let refuses = |port| {
+        let error = hosts.inside(VISITOR, || get(&survivor, port)).unwrap_err();
+        assert_ne!(error.kind(), io::ErrorKind::WouldBlock);
+    };
+    thread::scope(|scope| {
+        let survivor = survivor.as_str();
+        let keep_calling = |host, port| {
+            scope.spawn(move || hosts.inside(VISITOR, || get(host, port)).expect("it waits"))
+        };
+        let first = keep_calling(survivor, PINNED);
+        // New requests meet every step of the failover.
+        while !first.is_finished() {
+            for (host, port) in [(ADDRESS, SINGLE), (survivor, SINGLE), (survivor, PINNED)] {
+                keep_calling(host, port);
+            }
+            thread::sleep(Duration::from_millis(100));
+        }
+    });
+    refuses(WEB);
+    if let Err(error) = open.read_to_end(&mut Vec::new()) {
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
 }
 

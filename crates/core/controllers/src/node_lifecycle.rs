@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::cluster::settings::{
-    FAST_NODE_GRACE, FAST_WORKER_GRACE, FEATURE_FAST_FAILOVER, NODE_SUSPICION, SETTINGS, WORKER_SUSPICION,
+    FAST_NODE_GRACE, FAST_WORKER_GRACE, FEATURE_FAST_FAILOVER, NODE_SUSPICION, SETTINGS,
+    WORKER_SUSPICION,
 };
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::{Condition, FromJson, Node, READY};
@@ -244,7 +245,10 @@ impl Controller for NodeLifecycleController {
         let silent_at = grace.checked_sub(silence).filter(|left| !left.is_zero());
         Outcome {
             actions,
-            requeue_after: [silent_at, wait, next_check(suspect_in)].into_iter().flatten().min(),
+            requeue_after: [silent_at, wait, next_check(suspect_in)]
+                .into_iter()
+                .flatten()
+                .min(),
             rest: Duration::ZERO,
         }
     }

@@ -417,10 +417,13 @@ fn is_silent(plane: &DataPlane, endpoint: &Endpoint) -> bool {
 fn is_replaced(plane: &DataPlane, to: &ServicePort, node: &str) -> bool {
     let view = plane.view();
     failover::is_suspect(&view, node)
-        && plane.balancer.candidates(&view, to).is_ok_and(|candidates| {
-            let mut endpoints = candidates.endpoints.iter();
-            endpoints.any(|endpoint| !is_silent(plane, endpoint))
-        })
+        && plane
+            .balancer
+            .candidates(&view, to)
+            .is_ok_and(|candidates| {
+                let mut endpoints = candidates.endpoints.iter();
+                endpoints.any(|endpoint| !is_silent(plane, endpoint))
+            })
 }
 
 /// Connects a client of a Service to one of its endpoints, and gives up on a machine that falls
@@ -442,7 +445,11 @@ async fn open_for_service(
             tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
         }
     };
-    let silent = || OpenError::unreachable(format!("node {node:?} is not reachable: it does not answer"));
+    let silent = || {
+        OpenError::unreachable(format!(
+            "node {node:?} is not reachable: it does not answer"
+        ))
+    };
     let stream = tokio::select! {
         biased;
         () = unresponsive => return Err(silent()),
@@ -456,15 +463,21 @@ async fn open_for_service(
 
 /// Completes once a node is unresponsive and [replaced](is_replaced).
 async fn until_abandoned(plane: Weak<DataPlane>, to: ServicePort, node: String) {
-    while let Some(unresponsive) = plane.upgrade().and_then(|it| it.pods.until_unresponsive(&node)) {
+    while let Some(unresponsive) = plane
+        .upgrade()
+        .and_then(|it| it.pods.until_unresponsive(&node))
+    {
         unresponsive.await;
-        if plane.upgrade().is_some_and(|it| is_replaced(&it, &to, &node)) {
+        if plane
+            .upgrade()
+            .is_some_and(|it| is_replaced(&it, &to, &node))
+        {
             return;
         }
         tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
     }
     // The member was removed, or this one has stopped. Either ends the connection itself.
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 /// Wraps a connection so that it can fail over from its first endpoint. Calls `to` for each redial.
@@ -600,7 +613,9 @@ async fn reach<T, Taking: Future<Output = Option<T>>>(
         let endpoint = attempts.next().await?;
         let reached = match take(&endpoint).await {
             Some(taken) => Ok(Reached::Taken(taken)),
-            None => open_for_service(plane, to, &to.from, &endpoint).await.map(Reached::Open),
+            None => open_for_service(plane, to, &to.from, &endpoint)
+                .await
+                .map(Reached::Open),
         };
         match reached {
             Ok(reached) => {
@@ -724,7 +739,8 @@ impl<'a> Attempts<'a> {
         let plane = self.plane;
         if let Some((node, _)) = &endpoint.pod {
             // A member of this process that has stopped is neither local nor remote.
-            let is_absent = error.kind == OpenErrorKind::Unreachable || !is_member_node(plane, node);
+            let is_absent =
+                error.kind == OpenErrorKind::Unreachable || !is_member_node(plane, node);
             self.has_met_silence |= is_absent && failover::fails_over(&plane.view(), node);
         }
         self.last = error;

@@ -102,10 +102,16 @@ impl<'a> Disruptions<'a> {
     /// Whether a pod is on a silent node, may be replacing one that was, or has outlasted an outage.
     fn concern(&self, pod: &Object) -> bool {
         let node = pod.attribute("spec.nodeName");
-        let created = pod.metadata().creation_timestamp.unwrap_or(Timestamp::EPOCH);
+        let created = pod
+            .metadata()
+            .creation_timestamp
+            .unwrap_or(Timestamp::EPOCH);
         self.silent.contains_key(node)
             || self.silent.values().any(|since| created >= *since)
-            || self.returned.get(node).is_some_and(|since| created < *since)
+            || self
+                .returned
+                .get(node)
+                .is_some_and(|since| created < *since)
     }
 }
 

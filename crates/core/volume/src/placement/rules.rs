@@ -440,7 +440,8 @@ impl Placement {
         let mut heard = candidates.clone();
         heard.retain(|copy| !observed.is_suspect(&copy.node));
         let is_suspect = current.is_some_and(|copy| observed.is_suspect(&copy.node));
-        let can_do_without = self.primary.is_none() && heard.len() >= majority(self.voters(observed).len());
+        let can_do_without =
+            self.primary.is_none() && heard.len() >= majority(self.voters(observed).len());
         let successor = match &observed.demand {
             // Pods can use only the copy on their own node, so they wait until that one is ready.
             Demand::Node(node) => candidates.iter().find(|copy| copy.node == *node),

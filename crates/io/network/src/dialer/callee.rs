@@ -12,7 +12,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::endpoints::{self, ANY_PORT, Endpoint};
-use super::{is_silent, ServicePort, Via, WhileTerminating, count};
+use super::{ServicePort, Via, WhileTerminating, count, is_silent};
 use crate::DataPlane;
 use crate::scale_to_zero::Hold;
 use crate::traffic::Open;

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::endpoints::{self, Endpoint};
-use super::{is_silent, 
-    Protocol, Resolved, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint,
+use super::{
+    Protocol, Resolved, ServicePort, candidates, count, dial_address, dial_pod, is_silent,
+    permit_endpoint,
 };
 use crate::framing::{read_datagram, write_datagram};
 use crate::scale_to_zero::Hold;

@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use super::endpoints::Endpoint;
 use super::{
     Attempts, End, Protocol, ServicePort, WhileTerminating, builtin_service, count, end_at,
-    is_member_node, is_silent, is_terminating, open_for_service, permit, runtime_of, service_stream,
+    is_member_node, is_silent, is_terminating, open_for_service, permit, runtime_of,
+    service_stream,
 };
 use crate::DataPlane;
 use crate::traffic::Open;
@@ -134,7 +135,7 @@ async fn connection<T>(
         .is_some_and(|(_, pod)| is_terminating(&plane.view(), pod));
     let refuses = ends && endpoint.while_terminating == WhileTerminating::Refuse;
     // A request that is sent to a silent machine cannot be taken back, but a new connection can.
-    if !(ends && endpoint.while_terminating == WhileTerminating::Refuse)
+    if !refuses
         && !is_silent(plane, endpoint)
         && let Some(pooled) = pooled(&endpoint_key)
     {

@@ -49,5 +49,6 @@ fn harm(view: &View, pod: &Object) -> Option<&'static str> {
     };
     let set = view.by_uid(&set.uid)?;
     let deployment = view.by_uid(&set.metadata().controller()?.uid)?.value(None);
-    (deployment["spec"]["strategy"]["type"] == "Recreate").then_some("its workload allows no second pod")
+    (deployment["spec"]["strategy"]["type"] == "Recreate")
+        .then_some("its workload allows no second pod")
 }

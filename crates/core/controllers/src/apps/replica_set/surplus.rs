@@ -54,7 +54,9 @@ impl Ranking {
                 .collect();
             // A rolling update relies on unavailable pods being deleted first, so the cached
             // ranking is used only if that still holds.
-            let unavailable = batch.iter().filter(|entry| !entry.is_available(min_ready, now.wall));
+            let unavailable = batch
+                .iter()
+                .filter(|entry| !entry.is_available(min_ready, now.wall));
             if !batch.is_empty()
                 && unavailable.count() == batch.len().min(counts.active - counts.available)
             {
