@@ -20,6 +20,7 @@ tests! {
     workers_behind_firewalls_reach_each_other_and_start_alone: [Namespaces, Program("nft"), Program("curl"), Members(3)],
     machines_behind_nat_and_a_firewall_are_full_members: [Namespaces, Program("nft"), Program("curl"), Members(3)],
     a_machine_joins_at_a_forwarded_port_and_remembers_it: [Namespaces, Program("nft"), Members(2)],
+    a_machine_that_starts_alone_serves_a_rollout_that_ended_just_before_all_were_killed: [Namespaces, Program("curl"), Members(3)],
     a_machine_that_starts_alone_runs_its_pods_until_it_sees_their_deletion: [Namespaces, Program("curl"), Members(3)],
     a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it: [Namespaces, Program("faketime"), Members(3)],
     a_machine_that_lost_its_data_joins_again_and_takes_its_old_name_and_vote: [Namespaces, Members(3)],
@@ -110,6 +111,10 @@ impl Machines {
     /// Stops a member and starts it again, without waiting for it to be up.
     fn restart(&mut self, host: usize) {
         self.members[host].signal("INT");
+        self.start(host);
+    }
+
+    fn start(&mut self, host: usize) {
         let program = self.hosts.on(
             host,
             &crate::harness::program(self.members[host].directory()),
@@ -881,6 +886,43 @@ fn a_machine_that_starts_alone_runs_its_pods_until_it_sees_their_deletion() {
     machines.members[2].until_up();
     machines.on(0, |member| member.until_gone(&format!("pod/{pod}")));
     eventually("the pod has stopped", || is_served(&machines, false));
+}
+
+fn a_machine_that_starts_alone_serves_a_rollout_that_ended_just_before_all_were_killed() {
+    let mut machines = Machines::up();
+    let until_served = |machines: &Machines, version: &str| {
+        eventually(&format!("version {version} answers"), || {
+            let curl = ["curl", "-sf", "--max-time", "10", "127.0.0.1:30080"];
+            let ran = machines.hosts.exec(2, &curl);
+            if ran.stdout.contains(version) {
+                Ok(())
+            } else {
+                Err(ran)
+            }
+        });
+    };
+    for version in ["first-version", "second-version"] {
+        // The page shows the host name. Without a probe, the rollout takes well under a second.
+        let spec = format!("nodeName: host-2\n      hostname: {version}\n      containers:");
+        let (deployment, _) = DEPLOYMENT.split_once("readinessProbe").unwrap();
+        let deployment = deployment
+            .trim_end()
+            .replace("replicas: 4", "replicas: 1")
+            .replace("containers:", &spec);
+        machines.on(0, |member| {
+            member.apply(&[CONFIG_MAP, &deployment, SERVICE].join("\n---\n"))
+        });
+        until_served(&machines, version);
+    }
+    // The next entry persists the commit index without a delay.
+    for name in ["first", "second"] {
+        machines.write_through(2, name);
+    }
+    for member in machines.members.iter_mut().rev() {
+        member.signal("KILL");
+    }
+    machines.start(2);
+    until_served(&machines, "second-version");
 }
 
 fn a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it() {

@@ -37,6 +37,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between checkpoints, per pod. A checkpoint contains all pods, so without this a
 /// full node would do little else.
 const CHECKPOINT_INTERVAL_PER_POD: Duration = Duration::from_millis(1);
+/// The number of pods up to which each new one waits for a checkpoint. Beyond it, a checkpoint for
+/// each would slow their starts too much.
+const RECORDED_AT_ONCE_PODS_MAX: usize = 250;
 
 /// The agent of one node, which plays the role of the kubelet.
 #[derive(Debug)]
@@ -48,6 +51,8 @@ pub struct NodeAgent {
     eviction: Eviction,
     usage: BTreeMap<String, Usage>,
     begun: bool,
+    /// Whether the node is the only one, so that it never starts without its API server.
+    is_alone: bool,
     next_heartbeat: Instant,
     heartbeat_interval: Duration,
     /// When the next [`Output::Alive`] is due, if the node sends them.
@@ -83,6 +88,7 @@ impl NodeAgent {
             quiet: false,
             is_returning: false,
             is_unready: false,
+            records_new_pods: false,
             pulls: BTreeMap::new(),
             probes: BTreeMap::new(),
             requests: BTreeMap::new(),
@@ -99,6 +105,7 @@ impl NodeAgent {
             eviction: Eviction::default(),
             usage: BTreeMap::new(),
             begun: false,
+            is_alone: false,
             next_heartbeat: Instant::ZERO,
             heartbeat_interval: HEARTBEAT_INTERVAL,
             next_alive: None,
@@ -119,6 +126,7 @@ impl NodeAgent {
         if !std::mem::replace(&mut self.begun, true) {
             self.begin(now, &mut out);
         }
+        self.shared.records_new_pods = self.records_new_pods();
         self.take(now, input, &mut out);
         let was_unready = std::mem::replace(&mut self.shared.is_unready, self.node.is_unready());
         // Pods may have held back their status while the Node was not Ready.
@@ -235,6 +243,7 @@ impl NodeAgent {
             Input::Listing => self.pods.listing(),
             Input::Synced => self.pods.synced(&mut context),
             Input::Alone(is_alone) => {
+                self.is_alone = is_alone;
                 self.next_alive =
                     (self.shared.config.fast_failover && !is_alone).then_some(now.mono);
             }
@@ -452,6 +461,13 @@ impl NodeAgent {
                         .max(CHECKPOINT_INTERVAL_PER_POD * checkpoint.pods.len() as u32)
             });
         self.checkpoint_due.get_or_insert(earliest.max(now.mono));
+    }
+
+    /// A member that starts without a majority runs the pods of its checkpoint, and routes clients
+    /// by the state in its log. So a pod must be in the checkpoint before it can be an endpoint.
+    fn records_new_pods(&self) -> bool {
+        let has_peers = self.shared.config.fast_failover && !self.is_alone;
+        has_peers && self.pods.count() <= RECORDED_AT_ONCE_PODS_MAX
     }
 
     fn may_checkpoint(&self) -> bool {

@@ -42,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) is_returning: bool,
     /// Whether the API server shows the Node as not Ready.
     pub(crate) is_unready: bool,
+    /// Whether a new pod starts only once a checkpoint has it.
+    pub(crate) records_new_pods: bool,
     pub(crate) addresses: Addresses,
     /// Pending pulls, limited by the number of containers that wait for them.
     pub(crate) pulls: BTreeMap<PullId, Pull>,

@@ -198,6 +198,10 @@ impl Pods {
         self.shutdown.widen(scope, &self.workers, context);
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.workers.len()
+    }
+
     /// Marks every pod to be advanced.
     pub(super) fn touch_all(&mut self) {
         for uid in self.workers.keys() {

@@ -70,7 +70,8 @@ impl Container {
                     reasons::CREATED,
                     "Container created".into(),
                 );
-                if context.shared.config.checkpoints && self.has_recorded_start() {
+                let is_new = id.instance == 0 && context.shared.records_new_pods;
+                if context.shared.config.checkpoints && (is_new || self.has_recorded_start()) {
                     self.step = Step::Created;
                     context.shared.unsaved.push(id.clone());
                 } else {
@@ -113,7 +114,7 @@ impl Container {
 
     /// Returns whether a checkpoint must record the instance before it starts. Otherwise the agent
     /// could run it a second time after a crash. A container with the policy `Always` runs again
-    /// anyway, so its start does not wait for the disk.
+    /// anyway, so it also starts if the disk fails.
     pub(crate) fn has_recorded_start(&self) -> bool {
         self.instance.is_some() && self.restart_rules.policy() != RestartPolicy::Always
     }
@@ -129,7 +130,7 @@ impl Container {
         if self.step != Step::Created || self.instance != Some(id.instance) {
             return;
         }
-        let Err(cause) = result else {
+        let Some(cause) = result.as_ref().err().filter(|_| self.has_recorded_start()) else {
             return self.start(id, context);
         };
         context.shared.unsaved.push(id.clone());

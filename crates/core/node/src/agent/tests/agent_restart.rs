@@ -264,6 +264,26 @@ fn a_start_waits_for_a_disk_that_fails_and_the_pod_reports_why() {
 }
 
 #[test]
+fn a_node_with_peers_checkpoints_a_new_pod_before_it_starts_unless_the_disk_fails() {
+    let mut config = NodeConfig::new("node-1");
+    config.fast_failover = true;
+    let mut h = Harness::with(config);
+    h.resync();
+    h.advance(secs(10));
+    for (earlier, name) in ["old", "new"].into_iter().enumerate() {
+        let before = h.checkpoints;
+        h.apply(pod(name));
+        h.run_until_idle();
+        assert_eq!(h.running(), earlier + 1);
+        assert!(h.checkpoints > before, "{name} is in no checkpoint");
+    }
+    h.disk_error = Some("no space left on device");
+    h.apply(pod("unsaved"));
+    h.run_until_idle();
+    assert_eq!(h.running(), 3);
+}
+
+#[test]
 fn starts_at_the_same_time_share_a_checkpoint() {
     let mut h = Harness::new();
     h.advance(secs(10));
