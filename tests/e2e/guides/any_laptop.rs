@@ -401,11 +401,11 @@ impl Avahi {
     }
 
     /// Resolves a name as nss-mdns does, and returns the address or the error's last word.
-    fn resolve(&self, name: &str) -> io::Result<String> {
+    fn resolve(&self, family: &str, name: &str) -> io::Result<String> {
         let root = format!("/proc/{}/root", self.0.id());
         let mut socket = UnixStream::connect(root + "/run/avahi-daemon/socket")?;
         socket.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-        socket.write_all(format!("RESOLVE-HOSTNAME-IPV4 {name}\n").as_bytes())?;
+        socket.write_all(format!("RESOLVE-HOSTNAME-{family} {name}\n").as_bytes())?;
         let answer = io::read_to_string(socket)?;
         Ok(answer
             .split_whitespace()
@@ -416,7 +416,7 @@ impl Avahi {
 
     fn until_resolves(&self, name: &str, to: &[&str]) -> String {
         eventually(&format!("{name} is one of {to:?}"), || {
-            match self.resolve(name) {
+            match self.resolve("IPV4", name) {
                 Ok(address) if to.contains(&address.as_str()) => Ok(address),
                 other => Err(other),
             }
@@ -461,6 +461,14 @@ fn the_name_leads_to_a_live_member() {
     let first = avahi.until_resolves(name, &addresses);
     eventually("the Service answers", || machines.visit(&first, WEB));
     check_api(&machines, name, &first);
+    // Without an answer, a lookup of both families would wait for five seconds.
+    eventually("the name has its address in IPv6's form too", || {
+        let address = avahi.resolve("IPV6", name);
+        match &address {
+            Ok(address) if address.starts_with("::ffff:192.168.1.") => Ok(()),
+            _ => Err(address),
+        }
+    });
 
     let lost = addresses.iter().position(|it| *it == first).unwrap();
     machines.hosts.plug(lost, false);

@@ -14,6 +14,8 @@ mod answer;
 pub(crate) mod compose;
 #[cfg(feature = "daemon")]
 mod message;
+#[cfg(feature = "daemon")]
+pub mod multicast;
 pub(crate) mod names;
 #[cfg(feature = "daemon")]
 mod server;
