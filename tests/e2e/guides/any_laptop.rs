@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use coracle_api::json::items;
@@ -23,6 +23,7 @@ tests! {
     a_free_address_serves_the_api_and_the_ingress_and_no_other_is_accepted: [Namespaces, Program("curl"), Members(3)],
     ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them: [Namespaces, Program("curl"), Members(3)],
     the_address_leaves_a_machine_with_another_web_server: [Namespaces, Program("curl"), Members(3)],
+    connections_to_the_address_end_before_a_stopping_holder_gives_it_up: [Namespaces, Program("curl"), Members(3)],
     a_host_port_is_closed_in_a_cafe: [Namespaces, Docker, OwnDocker, Program("curl"), Members(3)],
     the_name_leads_to_a_live_member: [Namespaces, Program("avahi-daemon"), Program("curl"), Members(3)],
     the_name_works_beside_the_dns_server_and_after_a_move_to_a_bridge: [Namespaces, Program("avahi-daemon"), Members(2)],
@@ -108,6 +109,13 @@ impl Machines {
                 .contains(ADDRESS)
         };
         (0..VISITOR).filter(holds).collect()
+    }
+
+    fn only_holder(&self) -> Result<usize, Vec<usize>> {
+        match self.holders()[..] {
+            [holder] => Ok(holder),
+            ref holders => Err(holders.to_vec()),
+        }
     }
 
     fn until_prints(&self, host: usize, command: &str, text: &str) {
@@ -379,6 +387,58 @@ fn the_owner_is_told_that_the_address_ends_with_the_majority() {
     assert!(!warns_of_stop(2), "no member is left to be affected");
 }
 
+/// Connects to the shared address, and leaves the connection open after the start of a response.
+fn keep_alive(port: u16) -> io::Result<TcpStream> {
+    let address = SocketAddr::new(ADDRESS.parse().unwrap(), port);
+    let mut stream = TcpStream::connect_timeout(&address, REQUEST_TIMEOUT)?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: home\r\n\r\n")?;
+    stream.read_exact(&mut [0])?;
+    Ok(stream)
+}
+
+fn connections_to_the_address_end_before_a_stopping_holder_gives_it_up() {
+    const VERSIONS: [&str; 2] = ["http1.1", "http2"];
+    let machines = Machines::new();
+    machines.serve_web();
+    machines
+        .run(0, &format!("coracle settings --address {ADDRESS}"))
+        .ok();
+    check_api(&machines, ADDRESS, ADDRESS);
+    let token = machines.run(1, r#"eval "$(coracle credentials)"; echo "$CORACLE_TOKEN""#);
+    let token = token.ok();
+    let token = token.trim();
+    for version in VERSIONS {
+        let watch = format!(
+            "curl -sSN -m 120 --{version} --cacert ca.crt --oauth2-bearer {token} \
+             'https://{ADDRESS}:6443/api/v1/namespaces?watch=true'"
+        );
+        let background = format!("({watch}; echo exit $?) >{version}.log 2>&1 &");
+        machines.run(VISITOR, &background).ok();
+        machines.until_prints(VISITOR, &format!("cat {version}.log"), "ADDED");
+    }
+    let idle = [WEB, 80].map(|port| {
+        eventually("the port answers", || {
+            machines.hosts.inside(VISITOR, || keep_alive(port))
+        })
+    });
+    let opened = Instant::now();
+    eventually("no connection counts as new", || {
+        let age = opened.elapsed();
+        (age > Duration::from_secs(2)).then_some(()).ok_or(age)
+    });
+
+    let holder = eventually("a member has the address", || machines.only_holder());
+    machines.run(holder, "coracle down --yes").ok();
+    for mut stream in idle {
+        let ended = stream.read_to_end(&mut Vec::new());
+        assert!(ended.is_ok(), "{stream:?}: {ended:?}");
+    }
+    for version in VERSIONS {
+        machines.until_prints(VISITOR, &format!("tail -2 {version}.log"), "exit 0");
+    }
+}
+
 /// Avahi's daemon on the fourth machine, with a `/run` of its own.
 struct Avahi(Child);
 
@@ -433,10 +493,7 @@ impl Drop for Avahi {
 
 fn the_address_leaves_a_machine_with_another_web_server() {
     let machines = Machines::with_address();
-    let only_holder = || match machines.holders()[..] {
-        [holder] => Ok(holder),
-        ref holders => Err(holders.to_vec()),
-    };
+    let only_holder = || machines.only_holder();
     let first = eventually("a member has the address", only_holder);
     let _other = machines.hosts.inside(first, || {
         std::net::TcpListener::bind(("0.0.0.0", WEB)).unwrap()

@@ -16,9 +16,10 @@ use coracle_credentials::tls::Expiry;
 use coracle_engine::{Published as _, Reply, unavailable};
 use coracle_http::body::WakeOnEnd;
 use coracle_manifest::caller::{Caller, Observer};
+use coracle_network::exposure::Drain;
 use coracle_network::tunnel::proxy::is_proxy;
 use coracle_routes::{Found, Permission};
-use futures_util::future::{FutureExt as _, select_all};
+use futures_util::future::{BoxFuture, FutureExt as _, select_all};
 use futures_util::stream::StreamExt as _;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
@@ -129,7 +130,7 @@ async fn handle(
     let _in_flight = server.metrics.begin(&parts.method);
     let outside = parts.extensions.get::<RemoteClient>().cloned();
     let mut response = match serve(&server, &mut parts, body, &id).await {
-        Ok(response) => end_with_credential(&server, &parts, response),
+        Ok(response) => end_early(&server, &parts, response),
         Err(status) => body::plain(status.into()),
     };
     if let Ok(id) = HeaderValue::from_str(&id) {
@@ -160,12 +161,8 @@ async fn handle(
 }
 
 /// Makes a watch, log stream or tunnel end when the credential or dashboard session that opened it
-/// does.
-fn end_with_credential(
-    server: &HttpServer,
-    parts: &Parts,
-    response: Response<Body>,
-) -> Response<Body> {
+/// does, or before this member gives up the address that its client uses.
+fn end_early(server: &HttpServer, parts: &Parts, response: Response<Body>) -> Response<Body> {
     let is_tunnel = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     // A body with a known size is a complete response, not a stream.
     if !is_tunnel && response.body().size_hint().exact().is_some() {
@@ -176,10 +173,12 @@ fn end_with_credential(
         .get()
         .map(|credential| server.api.keyring.revocation(credential).map(drop).boxed());
     let session = dashboard::end_of_session(server, parts).map(futures_util::FutureExt::boxed);
-    if revocation.is_none() && session.is_none() {
+    let drain = end_of_address(server, parts, &response);
+    let ends: Vec<_> = [revocation, session, drain].into_iter().flatten().collect();
+    if ends.is_empty() {
         return response;
     }
-    let end = select_all(revocation.into_iter().chain(session)).map(drop);
+    let end = select_all(ends).map(drop);
     match parts.extensions.get::<RemoteClient>() {
         Some(outside) if is_tunnel => {
             outside.stall_tracker.cut_at(end);
@@ -188,6 +187,21 @@ fn end_with_credential(
         _ if is_tunnel => response,
         _ => response.map(|body| Body::new(StreamBody::new(BodyStream::new(body).take_until(end)))),
     }
+}
+
+/// Returns when a tunnel or a watch must end because of the shared address. Any other stream ends
+/// with its connection, so that its client does not take it for complete.
+fn end_of_address(
+    server: &HttpServer,
+    parts: &Parts,
+    response: &Response<Body>,
+) -> Option<BoxFuture<'static, ()>> {
+    let drain = Arc::clone(parts.extensions.get::<Arc<Drain>>()?);
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return Some(async move { drain.requests_expired().await }.boxed());
+    }
+    let is_watch = labels(&server.replica.view().registry(), parts).verb == "WATCH";
+    is_watch.then(|| async move { drain.closing().await }.boxed())
 }
 
 /// Returns a request's metric labels. A client can invent any number of methods, so unknown ones

@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::connection::Activity;
 pub use self::connection::Connection;
 use self::slots::{SlotId, Slots};
 
@@ -54,9 +55,9 @@ pub async fn connections<Serving>(
             descriptor,
         } = client;
         let connection = Connection::new(stream);
-        let last_sent = connection.last_sent();
+        let activity = connection.activity();
         let serving = serve(connection, from);
-        slots.insert(from.ip(), last_sent, descriptor, |slot| {
+        slots.insert(from.ip(), activity, descriptor, |slot| {
             let guard = SlotGuard {
                 slot,
                 finished: finished.clone(),

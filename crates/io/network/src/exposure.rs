@@ -1,13 +1,16 @@
 //! Which clients the ports of Services and Ingresses serve, as a laptop changes its network and
 //! the shared address changes its machine.
 
+mod drain;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use coracle_os::watch;
 use coracle_runtime::budget::Owner;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
+pub use self::drain::{DRAIN_GRACE, Drain};
 use crate::Range;
 use crate::accept::{self, Connection};
 #[cfg(all(feature = "daemon", target_os = "linux"))]
@@ -74,7 +77,7 @@ pub enum Holding {
     Nothing,
     Serving,
     /// The member is stopping. It ignores new clients of the address, so that their next attempt to
-    /// connect reaches the next holder.
+    /// connect reaches the next holder, and ends the connections of the others. See [`Drain`].
     Draining(Ipv4Addr),
 }
 
@@ -125,11 +128,16 @@ impl Exposure {
         let serve_admitted = |stream: Connection, client| {
             let own = stream.socket().local_addr();
             let is_admitted = own.is_ok_and(|own| self.admits(client, own));
+            let drain = self.drain_of(stream.socket());
             // Without the box, the task would have room for two of these large futures.
             let serving = is_admitted.then(|| Box::pin(serve(stream, client)));
             async move {
                 if let Some(serving) = serving {
-                    serving.await;
+                    tokio::select! {
+                        biased;
+                        () = drain.expired() => {}
+                        () = serving => {}
+                    }
                 }
             }
         };
@@ -139,14 +147,17 @@ impl Exposure {
         );
     }
 
-    async fn follow_drain(&self, listener: &TcpListener) {
-        let mut changes = self.holding.subscribe();
-        while changes.changed().await.is_ok() {
-            if let Holding::Draining(address) = *changes.borrow_and_update()
-                && let Err(error) = shared_address::ignore_new_clients(listener, address)
-            {
-                tracing::warn!(%error, "a port still accepts clients of the shared address");
-            }
+    /// Returns what tells a client's connection to end before the shared address goes.
+    pub fn drain_of(&self, stream: &TcpStream) -> Drain {
+        let own = stream.local_addr().ok().map(|own| own.ip());
+        Drain::new(self.holding.subscribe(), own)
+    }
+
+    /// Waits for the drain, and makes a listener ignore new clients of the shared address.
+    pub async fn follow_drain(&self, listener: &TcpListener) {
+        let address = drain::drained_address(self.holding.subscribe()).await;
+        if let Err(error) = shared_address::ignore_new_clients(listener, address) {
+            tracing::warn!(%error, "a port still accepts clients of the shared address");
         }
     }
 }

@@ -11,7 +11,7 @@ use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::resources::INGRESSES;
 use coracle_engine::Input;
 use coracle_engine::membership::shared_address::holder;
-use coracle_network::exposure::{Assignment, Holding, shared_address};
+use coracle_network::exposure::{Assignment, DRAIN_GRACE, Holding, shared_address};
 use coracle_os::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -26,8 +26,9 @@ const TAKEOVER_PROBE: Duration = Duration::from_millis(120);
 const ANNOUNCEMENTS: u32 = 8;
 /// It does so again after this many renewals.
 const ANNOUNCEMENT_PERIOD: u32 = 150;
-/// How long a stopping holder waits for its open connections. New clients wait meanwhile.
-const DRAIN_WAIT: Duration = Duration::from_millis(1500);
+/// How long a stopping holder waits until its clients have heard that their connections have
+/// ended. New clients wait meanwhile.
+const DRAIN_WAIT: Duration = DRAIN_GRACE.saturating_add(Duration::from_millis(300));
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 /// How long a stopping holder waits until the cluster has recorded its withdrawal.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(4);

@@ -13,6 +13,7 @@ use coracle_credentials::tls::Expiry;
 use coracle_credentials::tls::{CertificateAuthority, ServerCertificate};
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::discard_unread;
+use coracle_network::exposure::Drain;
 use coracle_peers::credentials::{CONTROL, is_peer};
 use coracle_peers::{Network, Transport, unbuffered};
 use futures_util::FutureExt as _;
@@ -94,9 +95,12 @@ pub fn serve(
         let descriptors = None;
         let connections = Connections::new(server.access.requests.limits(), descriptors);
         let tasks = TaskTracker::new();
+        let exposure = &server.api.data_plane.exposure;
+        let mut draining = Box::pin(exposure.follow_drain(&listener).fuse());
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
+                () = &mut draining => continue,
                 () = server.replica.shutdown.cancelled() => break,
             };
             let (stream, from) = match accepted {
@@ -113,15 +117,20 @@ pub fn serve(
                 tracing::debug!(%from, "too many connections are open");
                 continue;
             };
+            let drain = Arc::new(exposure.drain_of(&stream));
             let endpoints = endpoints.clone();
             let server = Arc::clone(&server);
             coracle_os::task::spawn(tasks.track_future(async move {
+                let reserved = guard.reserved.clone();
                 tokio::select! {
-                    () = connection(&server, endpoints, stream, from, guard.reserved.clone()) => {}
+                    biased;
+                    () = drain.requests_expired() => {}
                     () = guard.displaced() => {}
+                    () = connection(&server, endpoints, stream, from, reserved, &drain) => {}
                 }
             }));
         }
+        drop(draining);
         drop(listener);
         // The process is about to exit, and the request that has removed this member may still be
         // waiting for its response.
@@ -188,6 +197,7 @@ async fn connection(
     stream: TcpStream,
     from: SocketAddr,
     reserved: Option<Arc<Reserved>>,
+    drain: &Arc<Drain>,
 ) {
     let _ = stream.set_nodelay(true);
     let keepalive = TcpKeepalive::new()
@@ -242,8 +252,11 @@ async fn connection(
         from: from.ip(),
     };
     let own = Arc::clone(server);
+    let own_drain = Arc::clone(drain);
     let service =
         hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+            own_drain.note_request();
+            request.extensions_mut().insert(Arc::clone(&own_drain));
             request.extensions_mut().insert(outside.clone());
             if let Some(expiry) = expiry {
                 request.extensions_mut().insert(expiry);
@@ -273,6 +286,27 @@ async fn connection(
                 })
             })
         });
+    let builder = http_builder();
+    let stream = TokioIo::new(Watched::new(stream, Arc::clone(&stall_tracker), stall));
+    let connection = builder.serve_connection_with_upgrades(stream, service);
+    let mut connection = std::pin::pin!(connection);
+    tokio::select! {
+        () = stalled(&stall_tracker, stall) => return tracing::debug!("a client stopped reading its response"),
+        result = repoll(connection.as_mut()) => {
+            if let Err(error) = result {
+                tracing::debug!(error = %error, "connection ended");
+            }
+            return;
+        }
+        () = server.replica.shutdown.cancelled() => {}
+        () = drain.closing() => {}
+    }
+    // The member is stopping. Give requests in flight a moment to finish.
+    connection.as_mut().graceful_shutdown();
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, connection).await;
+}
+
+fn http_builder() -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -288,22 +322,7 @@ async fn connection(
         .max_header_list_size(HEAD_BYTES_MAX as u32)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
-    let stream = TokioIo::new(Watched::new(stream, Arc::clone(&stall_tracker), stall));
-    let connection = builder.serve_connection_with_upgrades(stream, service);
-    let mut connection = std::pin::pin!(connection);
-    tokio::select! {
-        () = stalled(&stall_tracker, stall) => return tracing::debug!("a client stopped reading its response"),
-        result = repoll(connection.as_mut()) => {
-            if let Err(error) = result {
-                tracing::debug!(error = %error, "connection ended");
-            }
-            return;
-        }
-        () = server.replica.shutdown.cancelled() => {}
-    }
-    // The member is stopping. Give requests in flight a moment to finish.
-    connection.as_mut().graceful_shutdown();
-    let _ = tokio::time::timeout(SHUTDOWN_GRACE, connection).await;
+    builder
 }
 
 /// Completes when one of the connection's response bodies stalls.

@@ -1,7 +1,4 @@
-//! An accepted socket that records when the server last sent something.
-//!
-//! Received bytes do not count, because a client can keep a half-sent request alive with one byte
-//! at a time.
+//! An accepted socket that records when each side last sent something.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -23,19 +20,32 @@ const KERNEL_UNSENT_BYTES_MAX: u32 = 128 << 10;
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
-    last_sent: Arc<LastSent>,
+    activity: Arc<Activity>,
 }
 
-/// The time of a connection's last write, or of its start.
+/// The times of a connection's last write and read. Both begin as the time of its start.
 #[derive(Debug)]
-pub(super) struct LastSent {
+pub(crate) struct Activity {
     start: Instant,
-    millis_after_start: AtomicU64,
+    sent_micros: AtomicU64,
+    received_micros: AtomicU64,
 }
 
-impl LastSent {
-    pub(super) fn at(&self) -> Instant {
-        self.start + Duration::from_millis(self.millis_after_start.load(Ordering::Relaxed))
+impl Activity {
+    pub(crate) fn start(&self) -> Instant {
+        self.start
+    }
+
+    pub(crate) fn last_sent(&self) -> Instant {
+        self.start + Duration::from_micros(self.sent_micros.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn last_received(&self) -> Instant {
+        self.start + Duration::from_micros(self.received_micros.load(Ordering::Relaxed))
+    }
+
+    fn note(&self, micros: &AtomicU64) {
+        micros.store(self.start.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 }
 
@@ -44,18 +54,19 @@ impl Connection {
         // The connection works without the option too.
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX);
-        let last_sent = LastSent {
+        let activity = Activity {
             start: Instant::now(),
-            millis_after_start: AtomicU64::new(0),
+            sent_micros: AtomicU64::new(0),
+            received_micros: AtomicU64::new(0),
         };
         Self {
             stream,
-            last_sent: Arc::new(last_sent),
+            activity: Arc::new(activity),
         }
     }
 
-    pub(super) fn last_sent(&self) -> Arc<LastSent> {
-        Arc::clone(&self.last_sent)
+    pub(crate) fn activity(&self) -> Arc<Activity> {
+        Arc::clone(&self.activity)
     }
 
     /// The socket, for its options and addresses.
@@ -67,16 +78,13 @@ impl Connection {
     pub(crate) fn register_here(self) -> io::Result<Self> {
         Ok(Self {
             stream: TcpStream::from_std(self.stream.into_std()?)?,
-            last_sent: self.last_sent,
+            activity: self.activity,
         })
     }
 
     fn record(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if matches!(written, Poll::Ready(Ok(1..))) {
-            let millis = self.last_sent.start.elapsed().as_millis() as u64;
-            self.last_sent
-                .millis_after_start
-                .store(millis, Ordering::Relaxed);
+            self.activity.note(&self.activity.sent_micros);
         }
         written
     }
@@ -88,7 +96,12 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let filled = buffer.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        if buffer.filled().len() > filled {
+            self.activity.note(&self.activity.received_micros);
+        }
+        read
     }
 }
 

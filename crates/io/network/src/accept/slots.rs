@@ -10,7 +10,7 @@ use coracle_sandbox::open_files::Permit;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::connection::LastSent;
+use super::connection::Activity;
 
 /// A connection is stalled when the server has sent it nothing for this long. Stalled connections
 /// are closed only when another client needs a slot.
@@ -25,7 +25,7 @@ pub(super) struct SlotId {
 
 #[derive(Debug)]
 struct Slot {
-    last_sent: Arc<LastSent>,
+    activity: Arc<Activity>,
     task: AbortHandle,
     descriptor: Permit,
 }
@@ -85,8 +85,10 @@ impl Slots {
                 .iter()
                 .map(move |(&number, slot)| (SlotId { address, number }, slot))
         });
-        let (id, slot) = candidates.min_by_key(|(_, slot)| slot.last_sent.at())?;
-        let is_stalled = now.saturating_duration_since(slot.last_sent.at()) >= STALLED_AFTER;
+        // Received bytes do not count, because a client can keep a half-sent request alive with one
+        // byte at a time.
+        let (id, slot) = candidates.min_by_key(|(_, slot)| slot.activity.last_sent())?;
+        let is_stalled = now.saturating_duration_since(slot.activity.last_sent()) >= STALLED_AFTER;
         if !is_stalled && limit <= self.count_of(address) + 1 {
             return None;
         }
@@ -99,7 +101,7 @@ impl Slots {
     pub(super) fn insert(
         &mut self,
         address: IpAddr,
-        last_sent: Arc<LastSent>,
+        activity: Arc<Activity>,
         descriptor: Permit,
         spawn: impl FnOnce(SlotId) -> AbortHandle,
     ) {
@@ -109,7 +111,7 @@ impl Slots {
         self.by_address.entry(address).or_default().insert(
             number,
             Slot {
-                last_sent,
+                activity,
                 task,
                 descriptor,
             },

@@ -21,6 +21,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Shared;
 use super::proxy::{Client, Switched};
+use crate::exposure::Drain;
 use crate::{accept, discard_unread};
 
 /// The maximum number of concurrent connections per listener.
@@ -74,13 +75,25 @@ async fn connection(
         port,
         is_https: acceptor.is_some(),
     };
-    let Some(acceptor) = acceptor else {
-        return requests(shared, Either::Left(stream), client, closed).await;
+    let drain = shared.proxy.plane.exposure.drain_of(stream.socket());
+    let stream = match acceptor {
+        None => Either::Left(stream),
+        Some(acceptor) => {
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+                Ok(Ok(stream)) => Either::Right(stream),
+                Ok(Err(error)) => {
+                    return tracing::debug!(%from, %error, "a TLS handshake with an Ingress failed");
+                }
+                Err(_) => {
+                    return tracing::debug!(%from, "a TLS handshake with an Ingress took too long");
+                }
+            }
+        }
     };
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => requests(shared, Either::Right(stream), client, closed).await,
-        Ok(Err(error)) => tracing::debug!(%from, %error, "a TLS handshake with an Ingress failed"),
-        Err(_) => tracing::debug!(%from, "a TLS handshake with an Ingress took too long"),
+    tokio::select! {
+        biased;
+        () = drain.requests_expired() => {}
+        () = requests(shared, stream, client, closed, &drain) => {}
     }
 }
 
@@ -89,6 +102,7 @@ async fn requests(
     stream: Stream,
     client: Client,
     closed: &CancellationToken,
+    drain: &Drain,
 ) {
     // Upgraded requests run in their own tasks, but still count against the connection's slot.
     let switched = Switched {
@@ -98,6 +112,7 @@ async fn requests(
     // They must also stop when the connection loses its slot, which drops this future.
     let _ends_switched = switched.closed.clone().drop_guard();
     let service = service_fn(|request: http::Request<Incoming>| {
+        drain.note_request();
         let shared = Arc::clone(shared);
         let switched = switched.clone();
         discard_unread(request, move |request| async move {
@@ -135,10 +150,10 @@ async fn requests(
             return switched.running.wait().await;
         }
         // This token also follows `closed`.
-        () = switched.closed.cancelled() => {}
-    }
-    if !closed.is_cancelled() {
-        return tracing::debug!(%client.address, "a client of an Ingress has stopped reading");
+        () = switched.closed.cancelled() => if !closed.is_cancelled() {
+            return tracing::debug!(%client.address, "a client of an Ingress has stopped reading");
+        },
+        () = drain.closing() => {}
     }
     connection.as_mut().graceful_shutdown();
     let _ = tokio::time::timeout(EXIT_TIMEOUT, connection).await;

@@ -69,7 +69,14 @@ pub(super) async fn accept(
             let Some(to) = to else {
                 return tracing::debug!(%peer, "a client from outside a service's source ranges is refused");
             };
-            closed.run_until_cancelled(join(&plane, stream, to)).await;
+            let drain = plane.exposure.drain_of(stream.socket());
+            let activity = stream.activity();
+            tokio::select! {
+                biased;
+                () = closed.cancelled() => {}
+                () = drain.paused(&activity) => {}
+                () = join(&plane, stream, to) => {}
+            }
         }
     };
     let owner = owner_of(&behind.service);
