@@ -41,14 +41,15 @@ const NOT_ADVICE: &[&str] = &[
     "or later, as `docker",
     // Coracle runs the command itself, or writes it into a file.
     "\ncargo {",
-    "\ncoracle up --memory",
+    "coracle up --memory --listen 0",
     "\ndocker compose\n",
     "drop-in: systemctl",
 ];
 /// How many of a command's words say what it does, as in `coracle volume restore`.
 const WORDS_MAX: usize = 3;
-/// The values for a placeholder. Its type is unknown, so the parser must accept one of them.
-const SAMPLES: &[&str] = &["1", "none", "127.0.0.1:1", "[]"];
+/// The values for a placeholder. Its type is unknown, so the parser must accept one of them. The
+/// empty one suits a placeholder for further arguments.
+const SAMPLES: &[&str] = &["1", "none", "127.0.0.1:1", ""];
 
 /// Returns a command without its arguments and options.
 fn name_of(command: &str) -> String {

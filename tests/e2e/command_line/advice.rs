@@ -103,6 +103,7 @@ fn an_empty_cluster_leads_to_its_first_workloads() {
     for apply in [
         Advice::at(&error, "pass a manifest or a Compose file to").with("map.yaml"),
         Advice::at(&anywhere, "`coracle run` and `coracle apply").with("-f map.yaml"),
+        Advice::at(&here, "` create them, and `-A`").with("-f map.yaml"),
     ] {
         apply.run(&cluster).ok();
         cluster.delete("configmap/map");

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, Hosts, Options, eventually, program};
+use crate::harness::{Advice, Cluster, Hosts, Options, eventually, program};
 use crate::tests;
 
 tests! {
@@ -77,9 +77,12 @@ fn a_cluster_that_began_on_loopback_names_its_new_address() {
     );
     cluster.signal("INT");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
-    let advice = "can join at 10.77.0.1:6443 with a token from `coracle token create`";
-    assert!(cluster.output().contains(advice), "{}", cluster.output());
-    assert_eq!(hosts.run_on(0, &cluster, &["token", "create"]).stderr, "");
+    let output = cluster.output();
+    assert!(output.contains("can join at 10.77.0.1:6443"), "{output}");
+    let create = Advice::at(&output, "with a token from `coracle");
+    let created = hosts.run_on(0, &cluster, &create.arguments());
+    assert_eq!(created.stderr, "");
+    created.ok();
 }
 
 fn only_the_first_start_makes_a_join_token() {
@@ -503,11 +506,8 @@ fn a_member_survives_a_failure_to_create_its_join_token() {
     std::fs::create_dir_all(cluster.data_dir().join("invitation.token"))
         .expect("a directory takes the file's place");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
-    assert!(
-        cluster.output().contains("No join token was created"),
-        "{}",
-        cluster.output()
-    );
+    let create = Advice::at(&cluster.output(), "No join token was created");
+    hosts.run_on(0, &cluster, &create.arguments()).ok();
 }
 
 fn a_service_prints_no_token() {

@@ -15,7 +15,7 @@ tests! {
     a_deleted_database_comes_back_with_the_rows_that_one_copy_has_missed: [Members(3)],
     a_database_that_is_deleted_in_use_outlasts_its_pods_and_can_be_kept: [],
     a_mounted_claim_whose_deletion_is_canceled_serves_the_next_pod: [WasmTargets],
-    the_backup_of_a_database_that_is_being_deleted_restores_its_rows: [],
+    the_backup_of_a_database_that_is_being_deleted_restores_its_rows: [Kubectl],
     a_workers_deleted_claim_comes_back_and_that_can_be_undone: [Members(2)],
     a_restore_to_another_node_leaves_kept_files_that_a_removal_names: [Members(2)],
     a_directory_whose_node_has_missed_two_moves_is_listed_and_restored: [Members(3)],
@@ -194,7 +194,9 @@ fn the_backup_of_a_database_that_is_being_deleted_restores_its_rows() {
 
     a.scale("deployment/app", 0);
     until_failing(&a, "is waiting for deployment/app");
-    a.delete("deployment/app");
+    let why = || run(&a, &format!("why pvc/{DATABASE}")).stdout;
+    let delete = Advice::awaited(why, "To finish the deletion, delete the workload.");
+    delete.run(&a).ok();
     a.until_gone(&format!("pvc/{DATABASE}"));
 }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use serde_json::{Value, json};
 
 use crate::harness::machines::{self, leader, row, table, token};
-use crate::harness::{Cluster, Http, Token, eventually};
+use crate::harness::{Advice, Cluster, Http, Token, eventually};
 use crate::membership::kill_loop::{CONFIG_MAPS, EXAMPLE, StopOnDrop, name, whole, write};
 use crate::tests;
 
@@ -442,7 +442,10 @@ fn an_invalid_token_is_rejected_with_the_reason() {
         "no secret is shown"
     );
     cluster.coracle(&["token", "revoke", &good]).ok();
-    assert!(join(&good).contains("it is unknown"));
+    let refusal = join(&good);
+    assert!(refusal.contains("it is unknown"), "{refusal}");
+    let new = Advice::at(&refusal, "the join token is refused").run(&cluster);
+    cluster.joined(new.ok().trim(), &["--worker", "--name", "late"]);
     drop(member);
     // A join token gives no access to data, neither as a bearer token nor through its Secret.
     let (_, credential) = good.rsplit_once("::").expect("a token has two parts");

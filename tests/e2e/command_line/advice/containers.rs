@@ -99,7 +99,7 @@ fn a_port_that_needs_root_is_allowed_as_advised() {
     cluster.write("web.yaml", SERVICE);
     let apply = || hosts.run_on(0, &cluster, &["apply", "-f", "web.yaml", "--wait"]);
 
-    let allow = Advice::at(&apply().fails(), "that port needs root; to allow it");
+    let allow = Advice::at(&apply().stdout, "that port needs root; to allow it");
     finish(hosts.on(0, &allow.command(&cluster))).ok();
     eventually("the port is open", || {
         let applied = apply();

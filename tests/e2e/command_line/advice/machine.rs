@@ -1,6 +1,7 @@
 //! Advice that starts and stops a machine's member. The commands name no port and no directory, so
 //! each test has a network and a home directory of its own.
 
+use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 
 use crate::command_line::develop::until_contains;
@@ -101,6 +102,13 @@ fn a_cluster_in_the_background_is_started_changed_and_stopped_as_advised() {
     let up = Advice::at(&error, "start a cluster with `coracle up").with("-d");
     machine.follow(&up).ok();
     machine.run("list").ok();
+
+    let error = machine.run("up -d -f -").fails();
+    let apply = Advice::at(&error, "has no standard input; start it");
+    let mut command = machine.command(&apply.arguments());
+    command.stdin(File::open(machine.user.path("map.yaml")).unwrap());
+    assert!(command.output().unwrap().status.success());
+    machine.run("delete configmap/map").ok();
 }
 
 fn a_restored_cluster_gets_its_shared_address_back_as_advised() {
@@ -162,7 +170,7 @@ impl Systemd {
         machine.prefix = format!("nsenter --target {pid} --mount --net {}", Self::AS_USER);
         let systemd = Self { shell };
         let socket = format!("/proc/{pid}/root/run/user/systemd/private");
-        eventually("systemd listens", || std::fs::metadata(&socket));
+        eventually("systemd listens", || fs::metadata(&socket));
         (systemd, machine)
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use super::{IMAGE, coracle, idle_program, with_idle_image, without_a_node};
+use super::{IMAGE, coracle, idle_program, why, with_idle_image, without_a_node};
 use crate::command_line::develop::until_contains;
 use crate::data::kept_files::{create_claim, local_claim, until_kept};
 use crate::harness::{Advice, Cluster, Options, machines, program};
@@ -13,6 +13,7 @@ use crate::tests;
 tests! {
     a_member_without_its_log_is_restored_from_a_backup_as_advised: [],
     a_member_without_its_log_is_recovered_from_the_others_in_its_directory_as_advised: [],
+    a_lost_member_is_started_or_removed_as_advised: [Members(2)],
     a_claim_is_filled_and_brought_back_as_advised: [],
     room_for_a_join_token_is_made_as_advised: [],
     images_that_a_user_leaves_behind_are_removed_as_advised: [],
@@ -38,7 +39,7 @@ fn two() -> [Cluster; 2] {
     [a, b]
 }
 
-/// Writes `jane.kubeconfig`, for a user who may do everything with objects but create Deployments.
+/// Writes `jane.kubeconfig`, for a user who may read, change and delete objects, but create none.
 /// Of Coracle's own routes, she may only use those with these methods.
 fn add_jane(cluster: &Cluster, methods: &[&str]) {
     let verbs = ["get", "list", "watch", "patch", "delete"];
@@ -82,6 +83,19 @@ fn a_member_without_its_log_is_recovered_from_the_others_in_its_directory_as_adv
     cluster.read("configmap/kept").ok();
 }
 
+fn a_lost_member_is_started_or_removed_as_advised() {
+    let [a, mut b] = two();
+    let explain = || why(&a, "node/b");
+    b.kill();
+    Advice::awaited(explain, ", and start the member there").start(&mut b);
+    until_contains("is ready", explain);
+
+    b.kill();
+    let remove = Advice::awaited(explain, "is permanently lost, remove the member");
+    remove.run(&a).ok();
+    a.until_gone("node/b");
+}
+
 fn a_claim_is_filled_and_brought_back_as_advised() {
     let cluster = Cluster::up();
     let node = &cluster.names("nodes")[0];
@@ -97,7 +111,7 @@ fn a_claim_is_filled_and_brought_back_as_advised() {
 
     cluster.delete("pvc/notes");
     until_kept(&cluster, "deleted", 1);
-    let error = coracle(&cluster, "volume convert notes").fails();
+    let error = coracle(&cluster, "volume cancel notes").fails();
     let restore = Advice::at(&error, "is not found; if it was deleted");
     restore.with("notes").run(&cluster).ok();
     let volume = format!("pv/{}", cluster.field("pvc/notes", "/spec/volumeName"));
@@ -130,7 +144,8 @@ fn images_that_a_user_leaves_behind_are_removed_as_advised() {
     let images = || coracle(&cluster, "image list").ok();
     let run = "run idle.wat --no-service";
 
-    let error = coracle(&cluster, &format!("{run} --kubeconfig jane.kubeconfig")).fails();
+    let refused = format!("{run} -n absent --kubeconfig jane.kubeconfig");
+    let error = coracle(&cluster, &refused).fails();
     assert!(images().contains("idle"));
     let remove = Advice::at(&error, "The image stays (");
     remove.run(&cluster).ok();
@@ -146,7 +161,7 @@ fn images_that_a_user_leaves_behind_are_removed_as_advised() {
 
 fn an_image_without_a_copy_is_watched_as_advised() {
     let [a, b] = two();
-    let store = b.data_dir().join("images");
+    let store = b.data_dir().join("wasm/images");
     fs::rename(&store, b.path("away")).unwrap();
     fs::write(&store, "a file in the place of the directory").unwrap();
     a.write("idle.wat", &idle_program());
@@ -174,7 +189,7 @@ fn a_member_whose_removal_fails_gets_its_pods_and_copies_back_as_advised() {
 
     // Only the last step of the removal is a POST.
     add_jane(&a, &["get"]);
-    let error = coracle(&a, "members remove b --kubeconfig jane.kubeconfig").fails();
+    let error = coracle(&a, "members remove b --yes --kubeconfig jane.kubeconfig").fails();
     for step in [
         Advice::at(&error, "If the member stays after all"),
         Advice::at(&error, "To let it have copies again if it stays"),

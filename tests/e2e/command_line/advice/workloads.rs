@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{IMAGE, coracle, why, with_idle_image};
+use super::{IMAGE, coracle, idle_program, why, with_idle_image};
 use crate::command_line::develop::until_contains;
 use crate::data::kept_files::local_claim;
 use crate::harness::{Advice, Cluster, Guest, eventually, finish};
@@ -14,6 +14,8 @@ use crate::tests;
 tests! {
     what_is_missing_is_looked_up_as_why_advises: [Kubectl],
     the_cause_of_a_failure_is_read_as_advised: [Kubectl],
+    an_image_is_imported_as_advised: [],
+    an_ingress_is_corrected_as_advised: [Kubectl],
     a_service_is_corrected_as_why_advises: [Kubectl],
     a_compose_project_is_listed_read_and_cleaned_up_as_advised: [Compose],
     the_name_servers_of_a_compose_project_move_to_the_member_as_advised: [Compose, Program("dig")],
@@ -72,6 +74,40 @@ fn the_cause_of_a_failure_is_read_as_advised() {
     cluster.until_gone("pod/odd");
 }
 
+fn an_image_is_imported_as_advised() {
+    let cluster = Cluster::up();
+    cluster.write("idle.wat", &idle_program());
+    let printed = coracle(&cluster, "run idle.wat --no-service -o yaml");
+    let import = Advice::at(&printed.stderr, "The cluster needs the image first");
+    import.run(&cluster).ok();
+    cluster.apply(&printed.ok());
+    cluster.until_ready("deployment/idle");
+
+    cluster.create_pod("web", IMAGE, json!({}));
+    let events = || cluster.events("involvedObject.name=web");
+    let import = Advice::awaited(events, "an image can be imported as well");
+    import.fill("FILE", "idle.wat").run(&cluster).ok();
+    cluster.until_ready("pod/web");
+}
+
+fn an_ingress_is_corrected_as_advised() {
+    let mut cluster = Cluster::not_started();
+    let any_port = format!("{}:0", cluster.ip());
+    cluster.start(&["--listen", &any_port, "--ingress-http", &any_port]);
+    cluster.create("service/web", json!({"spec": {"ports": [{"port": 80}]}}));
+    cluster.kubectl("create ingress web --class=absent --rule=example.com/*=web:80");
+
+    let explain = || why(&cluster, "ingress/web");
+    let classes = Advice::awaited(explain, "set spec.ingressClassName to a class of");
+    assert!(classes.run(&cluster).ok().contains("\ncoracle "));
+    let edit = Advice::at(&explain(), "Correct the Ingress, or create what");
+    let mut command = edit.command(&cluster);
+    command.env("KUBE_EDITOR", "sed -i.old s/absent/coracle/");
+    finish(command).ok();
+    // Only the Service remains to be completed.
+    until_contains("The affected Service is web", explain);
+}
+
 fn a_service_is_corrected_as_why_advises() {
     let cluster = with_idle_image();
     let container = json!({"name": "main", "image": IMAGE, "ports": [{"containerPort": 8080}]});
@@ -109,12 +145,12 @@ fn a_compose_project_is_listed_read_and_cleaned_up_as_advised() {
     let logs = Advice::at(&first, "the node keeps the log, and").with("migrate -n shop");
     assert_eq!(logs.run(&cluster).ok(), "migrated\n");
 
-    let job = "/apis/batch/v1/namespaces/shop/jobs/migrate";
-    let earlier = cluster.field(job, "/metadata/uid");
+    let job = || cluster.field("/apis/batch/v1/namespaces/shop/jobs", "/metadata/uid");
+    let earlier = job();
     let delete = Advice::at(&apply(), "has completed, and runs again only after");
     delete.run(&cluster).ok();
     apply();
-    assert_ne!(cluster.field(job, "/metadata/uid"), earlier);
+    assert_ne!(job(), earlier);
 
     let deleted = coracle(&cluster, "delete -f compose.yaml");
     let delete = Advice::at(&deleted.stderr, "keeps its files. Delete them with");
