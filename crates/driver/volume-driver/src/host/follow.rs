@@ -207,7 +207,9 @@ impl VolumeHost {
             failure.lacks_descriptors = matches!(error, OpenFailure::Descriptors(_));
             // A namespace may have hundreds of such copies, and each is tried again and again.
             if !(failure.lacks_descriptors && lacked_descriptors) {
-                tracing::error!(volume, %error, "cannot open this node's copy of a volume");
+                // The cause of damage ends with its remedy.
+                let cause = std::error::Error::source(&error).map(tracing::field::display);
+                tracing::error!(volume, %error, cause, "cannot open this node's copy of a volume");
             }
             if error.is_damage() {
                 failure.retry_at = None;
