@@ -5,7 +5,7 @@ use wasip3::{wit_bindgen, wit_stream};
 /// The bindings of `coracle:pod/lifecycle`.
 pub mod pod {
     wasip3::wit_bindgen::generate!({
-        path: "../../../../../wit/lifecycle-0.3.wit",
+        path: "../../../../../../wit/lifecycle-0.3.wit",
         world: "imports",
         runtime_path: "::wasip3::wit_bindgen::rt",
     });
