@@ -35,13 +35,13 @@ fn the_last_ready_node_takes_the_pods_of_another_only_after_their_toleration() {
     assert_eq!(node_ready(&c, "node-2"), "Ready=Unknown NodeStatusUnknown");
     assert_eq!(
         ready_pods(&c),
-        2,
-        "the pods of a node that is not heard of are not Ready"
+        3,
+        "the pods of a node that is not heard of are not Ready, and maxSurge allows one stand-in"
     );
     c.advance(secs(295));
     assert_eq!(
         pods_on(&c, "node-1"),
-        2,
+        3,
         "their toleration of 300 s is not over"
     );
     c.advance(secs(25));

@@ -31,6 +31,7 @@ fn an_unschedulable_pod_reports_why_and_is_scheduled_as_soon_as_there_is_room() 
         "pod/c states",
         expect![[r#"
         +0s    Pending
+        +120s  Pending, c: Waiting ContainerCreating restarts=0
         +120s  Running, c: Running ready restarts=0
     "#]],
     );
@@ -92,7 +93,7 @@ fn a_paused_deployment_rolls_when_it_is_resumed() {
         "deployment/web pods",
         expect![[r#"
             v2 node-1 Running, c: Running ready restarts=0
-            v2 node-1 Running, c: Running ready restarts=0
+            v2 node-2 Running, c: Running ready restarts=0
             v2 node-2 Running, c: Running ready restarts=0
         "#]],
     );

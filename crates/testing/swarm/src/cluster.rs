@@ -204,10 +204,10 @@ impl TestCluster {
     #[track_caller]
     pub fn apply(&mut self, text: &str) {
         for object in manifest::objects(text) {
-            let request = manifest::request(self.view(), object);
+            let request = manifest::request(self.view(), object.clone());
             let method = request.method;
             let path = request.path.clone();
-            let mut response = self.send_and_wait(request.clone());
+            let mut response = self.send_and_wait(request);
             // A member takes a moment to notice that its majority is back, and an election can lose
             // a write. Retry, as a user would.
             let lacks_majority = |response: &Response| {
@@ -215,10 +215,15 @@ impl TestCluster {
                     .failure()
                     .is_some_and(|status| status.message.starts_with("no majority"))
             };
+            // An attempt without an answer may create the object at any later time.
+            let was_overtaken = |response: &Response| response.status == 409;
+            let may_be_pending = response.is_none();
             for _ in 0..APPLY_RETRIES {
-                if response.as_ref().is_none_or(lacks_majority) {
+                let is_overtaken = may_be_pending && response.as_ref().is_some_and(was_overtaken);
+                if is_overtaken || response.as_ref().is_none_or(lacks_majority) {
                     self.advance(Duration::from_secs(1));
-                    response = self.send_and_wait(request.clone());
+                    let again = manifest::request(self.view(), object.clone());
+                    response = self.send_and_wait(again);
                 }
             }
             if let Some(status) = response.expect("no attempt got an answer").failure() {
