@@ -1,6 +1,7 @@
 //! Advice about containers and their machine. Much of it names commands of other programs.
 
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -9,16 +10,18 @@ use crate::command_line::develop::until_contains;
 use crate::docker::container_data::cluster_on;
 use crate::docker::without_root::unprivileged;
 use crate::harness::{
-    Advice, Cluster, Docker, Engine, Hosts, IMAGE, eventually, finish, program, unique,
+    Advice, Cluster, DOCKER_HOST, Docker, Engine, Hosts, IMAGE, eventually, eventually_within,
+    finish, program, unique,
 };
 use crate::tests;
 
 tests! {
+    a_firewall_is_opened_for_containers_as_advised: [Docker, OwnDocker, Namespaces, Program("nft")],
     a_missing_image_is_built_and_its_stubborn_pod_killed_as_advised: [Kubectl, Docker],
     the_images_of_a_printed_project_are_built_as_advised: [Compose, Docker],
     a_remote_engine_is_left_as_advised: [Program("docker")],
     a_port_that_needs_root_is_allowed_as_advised: [Namespaces, Program("setpriv"), Program("sysctl")],
-    a_firewall_is_opened_for_containers_as_advised: [Docker, OwnDocker, Namespaces, Program("nft")],
+    fuse_is_set_up_for_a_user_as_advised: [DockerEngine, Fuse, Root, Program("fusermount3"), Program("setpriv")],
 }
 
 fn a_missing_image_is_built_and_its_stubborn_pod_killed_as_advised() {
@@ -107,6 +110,56 @@ fn a_port_that_needs_root_is_allowed_as_advised() {
     });
 }
 
+fn fuse_is_set_up_for_a_user_as_advised() {
+    /// Runs a program as `nobody`, with FUSE as Debian installs it. The mounts are private, so the
+    /// machine's own `/etc/fuse.conf` stays as it is.
+    const AS_NOBODY: &str = r#"
+        mkdir own
+        mount -t tmpfs none own
+        cd own
+        mknod -m 666 fuse c 10 229
+        install -m 4755 "$(command -v fusermount3)" .
+        touch fuse.conf coracle
+        mount --bind fuse /dev/fuse
+        mount --bind fuse.conf /etc/fuse.conf
+        mount --bind "$0" coracle
+        chown 65534 "$HOME"
+        export PATH="$PWD:$PATH" XDG_RUNTIME_DIR="$HOME"
+        docker=$(stat -c %g /var/run/docker.sock)
+        exec setpriv --reuid 65534 --regid 65534 --groups $docker coracle "$@"
+    "#;
+    let docker = Docker::without_image(DOCKER_HOST);
+    let mut cluster = Cluster::not_started();
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-ec", AS_NOBODY]);
+    command.arg(program(cluster.directory()).get_program());
+    command.current_dir(cluster.directory());
+    command.env("HOME", cluster.directory());
+    let name = &docker.node;
+    let socket = docker.socket();
+    let up = format!(
+        "up --name {name} --docker {socket} --listen {}:0",
+        cluster.ip()
+    );
+    cluster.run_program(command, &up.split(' ').collect::<Vec<_>>());
+
+    let explain = || why(&cluster, &format!("node/{name}"));
+    let allow = Advice::awaited(explain, "echo user_allow_other");
+    let line = format!(
+        r#"sudo() {{ "$@"; }}; echo {}"#,
+        allow.arguments().join(" ")
+    );
+    let mut shell = Command::new("nsenter");
+    shell.arg(format!("--mount=/proc/{}/ns/mnt", cluster.pid()));
+    shell.args(["sh", "-ec", &line]);
+    finish(shell).ok();
+    eventually("the node can mount volumes", || {
+        let text = explain();
+        let is_set_up = text.contains("is ready") && !text.contains("FUSE");
+        is_set_up.then_some(()).ok_or(text)
+    });
+}
+
 /// A machine with a firewall, and a pod that waits for its node to pass the check of containers.
 struct Guarded {
     cluster: Cluster,
@@ -160,9 +213,15 @@ fn a_firewall_is_opened_for_containers_as_advised() {
          iif lo accept; ct state established accept; }; }'",
     );
     let output = Guarded::new("iptables -A OUTPUT -o coracle+ -m conntrack --ctstate NEW -j DROP");
+    for machine in [&input, &output] {
+        eventually_within(Duration::from_mins(2), "the check fails", || {
+            let text = machine.why();
+            text.contains("firewall").then_some(()).ok_or(text)
+        });
+    }
 
-    input.follow(&Advice::awaited(|| input.why(), "first in its input chain"));
-    let route = Advice::awaited(|| output.why(), "`, and `ip route get");
+    input.follow(&Advice::at(&input.why(), "first in its input chain"));
+    let route = Advice::at(&output.why(), "`, and `ip route get");
     assert!(output.follow(&route).contains("dev coracle"));
     output.follow(&Advice::at(
         &output.why(),

@@ -146,6 +146,7 @@ impl Systemd {
         ip link set lo up
         mount -t tmpfs none /run
         mkdir -p /run/systemd/system /run/user
+        cd /run
         mount -t cgroup2 none /sys/fs/cgroup
         group=/sys/fs/cgroup/coracle-test-$$
         mkdir $group
@@ -169,7 +170,7 @@ impl Systemd {
         let pid = shell.id();
         machine.prefix = format!("nsenter --target {pid} --mount --net {}", Self::AS_USER);
         let systemd = Self { shell };
-        let socket = format!("/proc/{pid}/root/run/user/systemd/private");
+        let socket = format!("/proc/{pid}/cwd/user/systemd/private");
         eventually("systemd listens", || fs::metadata(&socket));
         (systemd, machine)
     }

@@ -186,17 +186,20 @@ fn a_member_whose_removal_fails_gets_its_pods_and_copies_back_as_advised() {
     let spec = json!({"nodeSelector": selector, "volumes": volumes});
     a.create_pod("first", IMAGE, spec.clone());
     a.until_ready("pod/first");
+    until_contains("Two copies", || coracle(&a, "status").reported());
 
     // Only the last step of the removal is a POST.
     add_jane(&a, &["get"]);
     let error = coracle(&a, "members remove b --yes --kubeconfig jane.kubeconfig").fails();
+    let copies = || coracle(&a, "volume list").ok();
+    assert!(!copies().contains("b ("));
     for step in [
         Advice::at(&error, "If the member stays after all"),
         Advice::at(&error, "To let it have copies again if it stays"),
     ] {
         step.run(&a).ok();
     }
-    until_contains("b (", || coracle(&a, "volume list").ok());
+    until_contains("b (", copies);
     a.create_pod("second", IMAGE, spec);
     a.until_ready("pod/second");
 }

@@ -17,7 +17,7 @@ tests! {
     an_image_is_imported_as_advised: [],
     an_ingress_is_corrected_as_advised: [Kubectl],
     a_service_is_corrected_as_why_advises: [Kubectl],
-    a_compose_project_is_listed_read_and_cleaned_up_as_advised: [Compose],
+    a_compose_project_is_listed_read_and_cleaned_up_as_advised: [Compose, DockerEngine],
     the_name_servers_of_a_compose_project_move_to_the_member_as_advised: [Compose, Program("dig")],
 }
 
