@@ -21,7 +21,7 @@ async fn server(context: Context) -> std::io::Result<()> {
     context.log("listening");
     loop {
         let (connection, _) = listener.accept().await?;
-        let response = hyper::service::service_fn(async |_| {
+        let response = hyper::service::service_fn(|_| async {
             http::Response::builder().body("hello".to_owned())
         });
         let serving = hyper::server::conn::http1::Builder::new()
