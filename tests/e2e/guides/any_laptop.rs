@@ -12,11 +12,12 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::shell_guides::{Machines, NAMES, VISITOR, after_the_laptops_guide, follow_on};
-use crate::harness::{Advice, Docker, IMAGE, Test, eventually};
+use crate::harness::{Advice, Docker, IMAGE, Test, built_example, eventually};
 use crate::tests;
 
 tests! {
     a_closed_lid_fails_no_new_request_and_ends_the_open_connections: [Kubectl, Namespaces, Program("curl"), Members(3)],
+    a_request_on_a_machine_that_was_cut_off_waits_for_the_new_writer: [Kubectl, Namespaces, Program("curl"), WasmTargets, Members(3)],
     the_owner_is_told_that_the_address_ends_with_the_majority: [Namespaces, Program("curl"), Members(3)],
     a_restored_cluster_gets_the_address_and_the_name_only_when_its_owner_says_so: [Namespaces, Program("curl"), Members(3)],
     the_address_reaches_a_local_service_on_another_machine: [Namespaces, Program("curl"), Members(3)],
@@ -31,7 +32,7 @@ tests! {
 }
 
 /// The others need Avahi, Engines or minutes, so they run only if the first argument names this module.
-pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(7).0;
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(9).0;
 
 const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
 const ADDRESS: &str = "192.168.1.50";
@@ -237,6 +238,33 @@ fn a_closed_lid_fails_no_new_request_and_ends_the_open_connections() {
     if let Err(error) = open.read_to_end(&mut Vec::new()) {
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
+}
+
+fn a_request_on_a_machine_that_was_cut_off_waits_for_the_new_writer() {
+    let machines = Machines::new();
+    follow_on(&machines, GUIDE.split_once("## 3.").unwrap().0);
+    let program = built_example("todo", "todo.wasm");
+    std::fs::write(machines.homes[0].path("todo.wasm"), program).unwrap();
+    machines.run(0, "coracle image import todo:v1 todo.wasm").ok();
+    let blocks = GUIDE.split("```").filter_map(|it| it.strip_prefix("yaml\n"));
+    let todo = blocks.last().unwrap().replace("replicas: 3", "replicas: 1");
+    machines.apply(&pinned_to("desk", &todo));
+    let add = "curl -sf -m 60 http://127.0.0.1:30081 -d";
+    machines.run(0, &format!("{add} first")).ok();
+    let copies = "desk (writer, lag 0), kitchen (follower, lag 0), laptop (follower, lag 0)";
+    machines.until_prints(1, "coracle volume list", copies);
+
+    machines.hosts.plug(0, false);
+    machines.until_prints(1, "coracle volume list", "desk (unreachable)");
+    machines.until_prints(1, "coracle volume list", "(writer");
+    machines.run(0, &format!("({add} second || echo failed) >added 2>&1 &")).ok();
+    machines.until_prints(0, "ss -Htn state established", "127.0.0.1:30081");
+    machines.hosts.plug(0, true);
+    let added = eventually("the request has ended", || {
+        let added = machines.run(0, "cat added").ok();
+        Some(added).filter(|it| !it.is_empty()).ok_or(())
+    });
+    assert_eq!(added.trim(), "second");
 }
 
 fn each_workload_survives_each_laptop_as_the_status_predicts() {
