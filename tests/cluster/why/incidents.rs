@@ -133,7 +133,8 @@ async fn an_eviction_from_a_lost_member_outlasts_a_change_of_leader() {
 
     let leader = members_of(&cluster).await.leader.unwrap();
     cluster.member(leader).kill();
-    tokio::time::sleep(Duration::from_secs(10)).await;
+    // That is enough for an election, but not for another eviction.
+    tokio::time::sleep(Duration::from_secs(5)).await;
     let found = why(&cluster, "deploy").await;
     let cause = format!("The pod was evicted, because node {lost} had stopped responding.");
     let [incident] = &found.incidents[..] else {

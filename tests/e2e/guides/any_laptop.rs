@@ -245,8 +245,12 @@ fn a_request_on_a_machine_that_was_cut_off_waits_for_the_new_writer() {
     follow_on(&machines, GUIDE.split_once("## 3.").unwrap().0);
     let program = built_example("todo", "todo.wasm");
     std::fs::write(machines.homes[0].path("todo.wasm"), program).unwrap();
-    machines.run(0, "coracle image import todo:v1 todo.wasm").ok();
-    let blocks = GUIDE.split("```").filter_map(|it| it.strip_prefix("yaml\n"));
+    machines
+        .run(0, "coracle image import todo:v1 todo.wasm")
+        .ok();
+    let blocks = GUIDE
+        .split("```")
+        .filter_map(|it| it.strip_prefix("yaml\n"));
     let todo = blocks.last().unwrap().replace("replicas: 3", "replicas: 1");
     machines.apply(&pinned_to("desk", &todo));
     let add = "curl -sf -m 60 http://127.0.0.1:30081 -d";
@@ -257,7 +261,9 @@ fn a_request_on_a_machine_that_was_cut_off_waits_for_the_new_writer() {
     machines.hosts.plug(0, false);
     machines.until_prints(1, "coracle volume list", "desk (unreachable)");
     machines.until_prints(1, "coracle volume list", "(writer");
-    machines.run(0, &format!("({add} second || echo failed) >added 2>&1 &")).ok();
+    machines
+        .run(0, &format!("({add} second || echo failed) >added 2>&1 &"))
+        .ok();
     machines.until_prints(0, "ss -Htn state established", "127.0.0.1:30081");
     machines.hosts.plug(0, true);
     let added = eventually("the request has ended", || {

@@ -85,8 +85,11 @@ const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection waits for a machine that does not respond, if the cluster replaces none of
 /// its pods. This member may be the one that is cut off, and has as long to return as a node has.
 const SILENT_NODE_TIMEOUT: Duration = FAST_WORKER_GRACE;
-/// How often a connection to a machine that does not respond looks for the pod's replacement.
+/// How often an attempt to reach a machine that does not respond looks for the pod's replacement.
 const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a link to another member may be down before the connections to its pods end. A link
+/// that times out just after its machine has returned is up again by then.
+const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 /// The [`ServicePort::peer`] of the API server.
 const API_SERVER: &str = "apiserver";
 
@@ -468,13 +471,13 @@ async fn until_abandoned(plane: Weak<DataPlane>, to: ServicePort, node: String) 
         .and_then(|it| it.pods.until_unresponsive(&node))
     {
         unresponsive.await;
-        if plane
-            .upgrade()
-            .is_some_and(|it| is_replaced(&it, &to, &node))
-        {
+        tokio::time::sleep(RECONNECT_GRACE).await;
+        let is_abandoned = |plane: Arc<DataPlane>| {
+            plane.pods.is_unresponsive(&node) && is_replaced(&plane, &to, &node)
+        };
+        if plane.upgrade().is_some_and(is_abandoned) {
             return;
         }
-        tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
     }
     // The member was removed, or this one has stopped. Either ends the connection itself.
     std::future::pending::<()>().await;
