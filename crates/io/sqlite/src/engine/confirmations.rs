@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use coracle_volume::FileError;
 use parking_lot::Mutex;
@@ -15,6 +16,9 @@ use super::files::Files;
 use super::queue::Queue;
 use super::threads::Threads;
 
+/// How long a confirmation shows that no other writer has begun. That takes a longer silence.
+const RECENT_FOR: Duration = Duration::from_secs(1);
+
 pub(super) type Waiter = oneshot::Sender<Result<(), FileError>>;
 
 #[derive(Debug)]
@@ -22,6 +26,8 @@ pub(super) struct Confirmations {
     files: Arc<Files>,
     /// How many of the [commits](Files::commits) are known to be durable.
     durable: AtomicU64,
+    /// When the last successful confirmation began.
+    last: Mutex<Option<Instant>>,
     behind_commits: Arc<Lane>,
     already_durable: Arc<Lane>,
 }
@@ -46,6 +52,7 @@ impl Confirmations {
         Self {
             files,
             durable: AtomicU64::new(0),
+            last: Mutex::default(),
             behind_commits: Arc::default(),
             already_durable: Arc::default(),
         }
@@ -78,6 +85,11 @@ impl Confirmations {
         }
     }
 
+    /// Whether this node was the writer a moment ago, so that it most likely still is.
+    pub(super) fn is_recent(&self) -> bool {
+        self.last.lock().is_some_and(|it| it.elapsed() < RECENT_FOR)
+    }
+
     #[cfg(test)]
     pub(super) fn waiting_count(&self) -> usize {
         self.behind_commits.next.lock().waiters.len()
@@ -89,7 +101,11 @@ impl Confirmations {
 
     fn run_round(&self, lane: &Lane) {
         let round = std::mem::take(&mut *lane.next.lock());
+        let began = Instant::now();
         let result = self.confirm(round.commits);
+        if result.is_ok() {
+            *self.last.lock() = Some(began);
+        }
         for waiter in round.waiters {
             // The session may have ended.
             let _ = waiter.send(result);

@@ -68,6 +68,22 @@ impl SessionHandle {
         self.session.lock()
     }
 
+    /// Makes sure that this node is still the writer, unless that is known.
+    ///
+    /// A node that was cut off learns of its successor only some time after its return. A statement
+    /// that it ran meanwhile would have an unknown outcome, but a session can simply begin again.
+    pub(crate) async fn confirm_writer(&self) -> Result<(), Reply> {
+        let confirmations = &self.database.confirmations;
+        // Under virtual time, every node learns of a new writer at once.
+        if self.pace.virtual_time.is_some() || confirmations.is_recent() {
+            return Ok(());
+        }
+        let (waiter, done) = oneshot::channel();
+        confirmations.request(&self.threads, waiter);
+        let confirmed = async { Ok::<_, StepError>(done.await??) }.await;
+        confirmed.map_err(|error| Reply::Ended(error.to_string()))
+    }
+
     /// A caller that drops the future must [close](Self::close) the session.
     pub(crate) async fn run(&mut self, request: Request) -> Reply {
         let reply = self.run_steps(request).await;

@@ -262,7 +262,9 @@ impl Local {
                 cancel,
             })
         });
-        opening.await.map_err(ended)?
+        let mut local = opening.await.map_err(ended)??;
+        local.handle().confirm_writer().await?;
+        Ok(local)
     }
 
     fn handle(&mut self) -> &mut SessionHandle {
