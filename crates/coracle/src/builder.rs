@@ -863,19 +863,25 @@ impl ClusterBuilder {
     /// Fails if the address is taken, the data directory is unusable or in use, its data is corrupt
     /// or too new, or the runtime cannot start. Also fails if an [image](Self::image) is not
     /// WebAssembly, or the API server rejects a CRD passed to [`Self::crd`].
-    pub async fn start(mut self) -> Result<Cluster, Error> {
-        let crds: Result<Vec<Crd>, CrdError> = self.crds.drain(..).collect();
-        let crds =
-            crds.map_err(|error| Error::new(crate::ErrorKind::Invalid, error.to_string()))?;
-        let cluster = Cluster::new(start::start(self.config).await?);
-        for Crd { manifest, apply } in crds {
-            if let Err(error) = apply(&cluster, manifest).await {
-                // Dropping the cluster would not wait for it to stop, and the caller may retry
-                // right away. The first error is the one to report.
-                let _ = cluster.shutdown().await;
-                return Err(error);
+    pub async fn start(self) -> Result<Cluster, Error> {
+        self.start_boxed().await
+    }
+
+    fn start_boxed(mut self) -> BoxFuture<'static, Result<Cluster, Error>> {
+        Box::pin(async move {
+            let crds: Result<Vec<Crd>, CrdError> = self.crds.drain(..).collect();
+            let crds =
+                crds.map_err(|error| Error::new(crate::ErrorKind::Invalid, error.to_string()))?;
+            let cluster = Cluster::new(start::start(self.config).await?);
+            for Crd { manifest, apply } in crds {
+                if let Err(error) = apply(&cluster, manifest).await {
+                    // Dropping the cluster would not wait for it to stop, and the caller may retry
+                    // right away. The first error is the one to report.
+                    let _ = cluster.shutdown().await;
+                    return Err(error);
+                }
             }
-        }
-        Ok(cluster)
+            Ok(cluster)
+        })
     }
 }

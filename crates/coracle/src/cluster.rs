@@ -24,9 +24,11 @@ use std::time::{Duration, SystemTime};
 
 use coracle_engine::Input;
 use coracle_member::member_set::MemberSet;
+use coracle_member_handle::opaque::{Opaque, opaque};
 use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
 use tokio::sync::OnceCell;
+use tokio::task::JoinHandle;
 
 pub use self::exits::ContainerExit;
 pub use self::images::ImageSummary;
@@ -70,7 +72,7 @@ const LEAD_WAIT: Duration = Duration::from_secs(10);
 /// ```
 #[derive(Clone)]
 pub struct Cluster {
-    pub(crate) members: Arc<MemberSet>,
+    pub(crate) members: Opaque<Arc<MemberSet>>,
     /// Makes all calls of [`Self::shutdown`] wait for the first one.
     shutdown: Arc<OnceCell<()>>,
     #[cfg(feature = "wasm")]
@@ -94,9 +96,14 @@ impl Cluster {
         ClusterBuilder::default()
     }
 
+    #[cfg(any(feature = "testing", feature = "simulation"))]
+    pub(crate) fn member_set(&self) -> Arc<MemberSet> {
+        Arc::<MemberSet>::clone(&self.members)
+    }
+
     pub(crate) fn new(members: Arc<MemberSet>) -> Self {
         Self {
-            members,
+            members: opaque(members),
             shutdown: Arc::default(),
             #[cfg(feature = "wasm")]
             plugin_locks: Arc::default(),
@@ -446,16 +453,19 @@ impl Cluster {
     /// Fails with [`ErrorKind::Unsaved`] if the last changes of some pods may be lost, and with
     /// [`ErrorKind::Stopped`] after a [failure](Self::failure). The cluster has stopped in any case.
     pub async fn shutdown(&self) -> ClusterResult<()> {
-        // An interrupted shutdown would leave the next call nothing to wait for.
-        let own = self.clone();
-        let stopping = coracle_os::task::spawn(async move {
-            let stop = async || drop(own.members.shutdown().await);
-            own.shutdown.get_or_init(stop).await;
-        });
-        stopping.await.map_err(|source| {
+        self.spawn_shutdown().await.map_err(|source| {
             Error::new(ErrorKind::Stopped, "the shutdown did not finish").because(source)
         })?;
         self.members.shutdown_outcome()
+    }
+
+    /// This is a task, because an interrupted shutdown would leave the next call nothing to wait for.
+    fn spawn_shutdown(&self) -> JoinHandle<()> {
+        let own = self.clone();
+        coracle_os::task::spawn(async move {
+            let stop = async || drop(own.members.shutdown().await);
+            own.shutdown.get_or_init(stop).await;
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use coracle_manifest::report::Applied;
 use coracle_manifest::run::{Run, Verb};
 use coracle_manifest::{IntoManifest, Manifest};
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 
 use super::target::Target;
 use super::{Cluster, ClusterResult, diagnosis};
@@ -159,28 +160,30 @@ impl Cluster {
         coracle_server::http::caller(&self.server(), UserInfo::admin("admin"))
     }
 
-    async fn run(
-        &self,
+    fn run<'a>(
+        &'a self,
         verb: Verb,
         manifest: Manifest,
-        options: &ApplyOptions,
-    ) -> ClusterResult<Vec<Applied>> {
-        self.check_is_running()?;
-        let run = Run {
-            caller: &self.caller(),
-            verb,
-            options,
-            keeps_objects: true,
-        };
-        Box::pin(run.report(&manifest))
-            .await
-            .map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?
-            .into_result()
-            // A server that stops midway rejects the remaining objects, through no fault of theirs.
-            .map_err(|error| match self.check_is_running() {
-                Ok(()) => error,
-                Err(stopped) => stopped.because(error),
-            })
+        options: &'a ApplyOptions,
+    ) -> BoxFuture<'a, ClusterResult<Vec<Applied>>> {
+        Box::pin(async move {
+            self.check_is_running()?;
+            let run = Run {
+                caller: &self.caller(),
+                verb,
+                options,
+                keeps_objects: true,
+            };
+            Box::pin(run.report(&manifest))
+                .await
+                .map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?
+                .into_result()
+                // A server that stops midway rejects the remaining objects, through no fault of theirs.
+                .map_err(|error| match self.check_is_running() {
+                    Ok(()) => error,
+                    Err(stopped) => stopped.because(error),
+                })
+        })
     }
 
     /// Waits until an object meets a [`Condition`]. Write the object as `deployment/web`, or with a
@@ -238,7 +241,16 @@ impl Cluster {
         condition: impl Into<Condition>,
         timeout: Duration,
     ) -> ClusterResult<()> {
-        Box::pin(self.wait(object, condition.into(), timeout)).await
+        self.wait_boxed(object, condition.into(), timeout).await
+    }
+
+    fn wait_boxed<'a>(
+        &'a self,
+        object: &'a str,
+        condition: Condition,
+        timeout: Duration,
+    ) -> BoxFuture<'a, ClusterResult<()>> {
+        Box::pin(self.wait(object, condition, timeout))
     }
 
     async fn wait(

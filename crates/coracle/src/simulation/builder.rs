@@ -278,7 +278,7 @@ fn driver(mut cluster: ClusterBuilder) -> Result<Driver, Error> {
         start: Box::new(move |seed, clock_start| {
             let mut cluster = cluster.clone().seed(seed);
             cluster.config.clock_start = clock_start;
-            async move { Ok(cluster.start().await?.members) }.boxed_local()
+            async move { Ok(cluster.start().await?.member_set()) }.boxed_local()
         }),
         apply: |members, manifest| {
             async move { Cluster::new(members).apply(manifest).await.map(drop) }.boxed_local()

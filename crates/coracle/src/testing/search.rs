@@ -96,7 +96,7 @@ impl Search {
         let seed = cluster.config.seed.unwrap_or(1);
         let start_cluster: StartCluster = Box::new(move |seed| {
             let builder = cluster.clone().clock(ClusterClock::Virtual).seed(seed);
-            async move { Ok(builder.start().await?.members) }.boxed_local()
+            async move { Ok(builder.start().await?.member_set()) }.boxed_local()
         });
         let scenario = Scenario::new(Pace::VIRTUAL, start_cluster, boxed(controller));
         let mut inner = search::Search::new(scenario, Origin::Test);

@@ -11,6 +11,7 @@
 //! | `reconciler` | the loop that runs a controller which needs IO |
 //! | `lost_containers` | the pod statuses that predate a restart of their node |
 //! | `member_file` | the member's identity on disk |
+//! | `opaque` | the pointer that keeps a member's types out of a host's debug information |
 //! | `metrics`, `error` | the Prometheus metrics, and the library's error type |
 
 pub mod clock;
@@ -19,6 +20,7 @@ pub mod inbox;
 pub mod lost_containers;
 pub mod member_file;
 pub mod metrics;
+pub mod opaque;
 pub mod reconciler;
 pub mod replica;
 pub mod supervisor;

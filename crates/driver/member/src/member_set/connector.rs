@@ -1,12 +1,14 @@
 //! Sends HTTP requests to a member's router without a socket, and opens sockets for the test
 //! clients of other processes.
 
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::UserInfo;
 use coracle_credentials::tls::ServerCertificate;
 use coracle_engine::unavailable;
+use coracle_member_handle::opaque::{Opaque, opaque};
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_raft::MemberId;
 use coracle_server::http::faults::TestClientInfo;
@@ -25,17 +27,23 @@ impl MemberSet {
     /// Returns a handle for clients, which may outlive this set.
     pub fn connector(&self) -> Connector {
         Connector {
-            servers: Arc::clone(&self.servers),
+            servers: opaque(Arc::clone(&self.servers)),
             spin: Arc::clone(&self.spin),
         }
     }
 }
 
 /// Connects clients inside this process to the members.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Connector {
-    servers: Arc<Servers>,
+    servers: Opaque<Arc<Servers>>,
     spin: Arc<SpinDetector>,
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connector").finish_non_exhaustive()
+    }
 }
 
 /// A socket for one test client.

@@ -11,6 +11,7 @@ use coracle_api::annotations::scale_to_zero;
 use coracle_api::resources::DEPLOYMENTS;
 use coracle_api::typed::Workload;
 use coracle_api::{Object, ObjectKey};
+use coracle_member_handle::opaque::Opaque;
 use coracle_network::dialer::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
 use coracle_network::scale_to_zero::HeldCall;
 use coracle_os::task::on_any_executor;
@@ -48,7 +49,7 @@ pub(super) struct Target {
     pub(super) is_meant: fn(&Object) -> bool,
     /// The last route, if it had a local pod. Other routes are not kept, because their order
     /// depends on which members respond, and a remote call costs far more than its route.
-    pub(super) route: RwLock<Option<Arc<Route>>>,
+    pub(super) route: Opaque<RwLock<Option<Arc<Route>>>>,
 }
 
 /// A target's pods according to one view.

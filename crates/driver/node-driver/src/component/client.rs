@@ -7,6 +7,7 @@ use coracle_api::resources::{
     DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, SERVICES, STATEFUL_SETS,
 };
 use coracle_api::{Object, ObjectKey, Registry};
+use coracle_member_handle::opaque::opaque;
 use coracle_network::DataPlane;
 use coracle_runtime_wasm::wasmtime::component::{Instance, Val};
 use coracle_runtime_wasm::{CallStore, Invocation, Job, Output, ScopedJob, Value, wasmtime};
@@ -93,7 +94,7 @@ impl ComponentClient {
             container: None,
             description: None,
             is_meant: |_| true,
-            route: RwLock::default(),
+            route: opaque(RwLock::default()),
         });
         Ok(Self { target })
     }
@@ -112,7 +113,7 @@ impl ComponentClient {
             container: Some(name.into()),
             description: self.target.description.clone(),
             is_meant: self.target.is_meant,
-            route: RwLock::default(),
+            route: opaque(RwLock::default()),
         });
         Self { target }
     }
@@ -128,7 +129,7 @@ impl ComponentClient {
             container: self.target.container.clone(),
             description: Some(description),
             is_meant,
-            route: RwLock::default(),
+            route: opaque(RwLock::default()),
         });
         Self { target }
     }
