@@ -135,6 +135,22 @@ fn a_pod_gets_no_stand_in_if_it_has_data_or_its_workload_or_quota_allows_no_seco
 }
 
 #[test]
+fn a_false_alarm_does_not_let_a_rollout_give_up_an_available_replica() {
+    let mut c = TestCluster::members(1).nodes(2).build();
+    c.apply("deployment/web replicas=2 image=v1 spec.minReadySeconds=60");
+    c.run_for(mins(2));
+    let before = staying(&c);
+    c.cut_node("node-2");
+    c.run_until_within(secs(4), |c| staying(c).len() == 3);
+    // The stand-in is not available yet, and neither is the new version.
+    c.apply("deployment/web image=v2");
+    c.run_for(secs(1));
+    c.heal_node("node-2");
+    c.run_for(secs(20));
+    assert_none_evicted(&c, &before);
+}
+
+#[test]
 fn a_rollout_finishes_although_a_pod_has_a_stand_in() {
     let mut c = on_the_first_node("deployment/web replicas=1 image=v1");
     c.cut_node("node-1");

@@ -27,8 +27,7 @@ pub(super) struct Counts {
     ready: usize,
     pub(super) terminating: usize,
     pub(super) moving: usize,
-    /// The moving pods that have a stand-in. The status leaves them out, as it does deleted pods,
-    /// because they are probably gone. A rollout thus neither relies on them nor waits for them.
+    /// The moving pods that have a stand-in.
     pub(super) with_stand_in: Share,
     /// The time until the next pod becomes available through `minReadySeconds` alone.
     pub(super) next: Option<Duration>,
@@ -38,7 +37,6 @@ pub(super) struct Counts {
 #[derive(Debug, Default)]
 pub(super) struct Share {
     pub(super) active: usize,
-    ready: usize,
     pub(super) available: usize,
 }
 
@@ -68,7 +66,6 @@ impl Counts {
             for entry in cohort.pods().filter(|entry| entry.has_stand_in()) {
                 let is_available = entry.is_available(min_ready(value), context.now.wall);
                 counts.with_stand_in.active += 1;
-                counts.with_stand_in.ready += usize::from(entry.pod.is_ready());
                 counts.with_stand_in.available += usize::from(is_available);
             }
         }
@@ -108,13 +105,16 @@ pub(super) fn of(
         ),
         None => remove_condition(&mut conditions, "ReplicaFailure"),
     }
-    let absent = &counts.with_stand_in;
-    let replicas = counts.active - absent.active;
+    // A pod and its stand-in count as one replica, which is ready if either is. A rollout would wait
+    // for a second replica to go, and would give up one that a false alarm has made unavailable.
+    let surplus = counts.active.saturating_sub(counts.replicas);
+    let replicas = counts.active - surplus.min(counts.with_stand_in.active);
+    let among_replicas = |pods: usize| count(pods.min(replicas) as i64);
     let desired = json!({
         "replicas": replicas,
-        "fullyLabeledReplicas": count(counts.labeled.min(replicas) as i64),
-        "readyReplicas": count((counts.ready - absent.ready) as i64),
-        "availableReplicas": count((counts.available - absent.available) as i64),
+        "fullyLabeledReplicas": among_replicas(counts.labeled),
+        "readyReplicas": among_replicas(counts.ready),
+        "availableReplicas": among_replicas(counts.available),
         // A ReplicationController has no such field.
         "terminatingReplicas": (object.key().resource == REPLICA_SETS).then_some(counts.terminating),
         "observedGeneration": count(object.metadata().generation),
