@@ -121,18 +121,17 @@ impl RolloutLimits {
         let stand_ins = pods.iter().filter(|pod| has_stand_in(pod)).count() as u64;
         // Find out which pods are available. The API counts from the start of the second in which a
         // pod became ready.
-        let pods: BTreeMap<Option<&Uid>, bool> = pods
+        let pods: BTreeMap<Option<&Uid>, Option<Timestamp>> = pods
             .into_iter()
             .map(|pod| {
-                let since = serving.ready_since(now, pod);
-                let available =
-                    since.is_some_and(|since| since.truncate_to_secs() + min_ready <= now);
-                (pod.metadata().uid.as_ref(), available)
+                let ready_since = serving.ready_since(now, pod);
+                let available_at = ready_since.map(|since| since.truncate_to_secs() + min_ready);
+                (pod.metadata().uid.as_ref(), available_at.filter(|at| *at <= now))
             })
             .collect();
         // Like a deleted pod, one that has a stand-in may still be running, but does not count.
         let active = pods.len() as u64 - stand_ins;
-        let available = pods.values().filter(|available| **available).count() as u64;
+        let available = pods.values().flatten().count() as u64;
         let missing = replicas.saturating_sub(available + unavailable) as usize;
         let lost = self.lost.entry(uid.clone()).or_default();
         if active > replicas + surge || missing > lost.len() {
@@ -148,8 +147,11 @@ impl RolloutLimits {
             });
         }
         // A pod with a stale status looks available to controllers until it recovers or is gone.
-        let is_over = |(pod, at): &(&Uid, &Timestamp)| {
-            **at + IN_FLIGHT_GRACE < now && pods.get(&Some(*pod)).is_none_or(|available| *available)
+        // And one that has just recovered may be deleted by a decision from before that.
+        let is_past = |at: Timestamp| at + IN_FLIGHT_GRACE < now;
+        let is_over = |(pod, lost_at): &(&Uid, &Timestamp)| {
+            let available_since = pods.get(&Some(*pod));
+            is_past(**lost_at) && available_since.is_none_or(|since| since.is_some_and(is_past))
         };
         let mut over: Vec<Uid> = lost
             .iter()
