@@ -151,6 +151,40 @@ fn a_false_alarm_does_not_let_a_rollout_give_up_an_available_replica() {
 }
 
 #[test]
+fn a_full_quota_does_not_delay_the_replacement_of_an_evicted_pod() {
+    let mut c =
+        on_the_first_node("resourcequota/one spec.hard.pods=\"1\"\ndeployment/web replicas=1");
+    c.kill_node("node-1");
+    c.run_until_within(secs(15), |c| ready_beside(c, "node-1") == 1);
+}
+
+#[test]
+fn a_stand_in_stays_until_the_pod_of_a_restarted_node_is_available_again() {
+    let mut c = on_the_first_node("deployment/web replicas=1 image=v1 spec.minReadySeconds=20");
+    c.run_for(mins(1));
+    let before = staying(&c);
+    c.kill_node("node-1");
+    c.run_for(secs(4));
+    c.restart_node("node-1");
+    c.run_for(secs(15));
+    assert_eq!(staying(&c).len(), 2);
+    c.run_until_within(secs(15), |c| staying(c) == before);
+}
+
+#[test]
+fn a_disruption_budget_counts_a_pod_and_its_stand_in_once() {
+    let mut c = on_the_first_node(
+        "deployment/web replicas=1 image=v1 spec.template.metadata.labels.budget=yes
+         poddisruptionbudget/b spec.selector.matchLabels.budget=yes spec.minAvailable=1",
+    );
+    c.cut_node("node-1");
+    c.run_for(secs(5));
+    assert_eq!(ready_pods(&c), 2);
+    let budget = c.get("poddisruptionbudget/b").unwrap();
+    assert_eq!(budget["status"]["disruptionsAllowed"], 0);
+}
+
+#[test]
 fn a_rollout_finishes_although_a_pod_has_a_stand_in() {
     let mut c = on_the_first_node("deployment/web replicas=1 image=v1");
     c.cut_node("node-1");

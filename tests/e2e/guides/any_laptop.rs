@@ -18,6 +18,7 @@ use crate::tests;
 tests! {
     a_closed_lid_fails_no_new_request_and_ends_the_open_connections: [Kubectl, Namespaces, Program("curl"), Members(3)],
     a_request_on_a_machine_that_was_cut_off_waits_for_the_new_writer: [Kubectl, Namespaces, Program("curl"), WasmTargets, Members(3)],
+    a_request_waits_while_a_crashed_member_restarts_or_is_removed: [Kubectl, Namespaces, Program("curl"), Members(3)],
     the_owner_is_told_that_the_address_ends_with_the_majority: [Namespaces, Program("curl"), Members(3)],
     a_restored_cluster_gets_the_address_and_the_name_only_when_its_owner_says_so: [Namespaces, Program("curl"), Members(3)],
     the_address_reaches_a_local_service_on_another_machine: [Namespaces, Program("curl"), Members(3)],
@@ -32,7 +33,7 @@ tests! {
 }
 
 /// The others need Avahi, Engines or minutes, so they run only if the first argument names this module.
-pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(9).0;
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(10).0;
 
 const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
 const ADDRESS: &str = "192.168.1.50";
@@ -238,6 +239,41 @@ fn a_closed_lid_fails_no_new_request_and_ends_the_open_connections() {
     if let Err(error) = open.read_to_end(&mut Vec::new()) {
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
+}
+
+fn a_request_waits_while_a_crashed_member_restarts_or_is_removed() {
+    let machines = Machines::new();
+    follow_on(&machines, GUIDE.split_once("## 3.").unwrap().0);
+    let probe =
+        "readinessProbe: {tcpSocket: {port: 3000}, initialDelaySeconds: 4, periodSeconds: 1}";
+    let slow = |name, port| manifest(name, port).replace("env:", &format!("{probe}\n        env:"));
+    let recreated = slow("recreated", PINNED).replace("replicas: 1", "strategy: {type: Recreate}");
+    machines.run(0, "kubectl cordon desk laptop").ok();
+    machines.apply(&[slow("single", SINGLE), recreated].join("---\n"));
+    machines.run(0, "kubectl uncordon desk laptop").ok();
+    let hosts = &machines.hosts;
+    let crash_and_then = |host, command| {
+        kill_process(machines.member_on(2), Signal::KILL).unwrap();
+        machines.until_prints(
+            0,
+            "kubectl get node kitchen -o yaml",
+            "node.kubernetes.io/unreachable",
+        );
+        thread::scope(|scope| {
+            for port in [SINGLE, PINNED] {
+                scope.spawn(move || {
+                    hosts
+                        .inside(VISITOR, || get("192.168.1.10", port))
+                        .expect(command);
+                });
+            }
+            machines.run(host, command).ok();
+        });
+    };
+    crash_and_then(2, "coracle up -d");
+    machines.until_prints(0, "kubectl get events", "Staying");
+    crash_and_then(0, "coracle members remove kitchen --yes");
+    machines.until_prints(0, "coracle why deployment/single", "1 available");
 }
 
 fn a_request_on_a_machine_that_was_cut_off_waits_for_the_new_writer() {

@@ -23,9 +23,10 @@ use coracle_api::storage::data::{DataVolume, Place, PodData, Source};
 use coracle_api::typed::{
     Job, PersistentVolume, PersistentVolumeClaim, Pod, PodDisruptionBudget, Workload, seconds,
 };
+use coracle_api::well_known::MOVING_ANNOTATION;
 use coracle_api::workload::pod::{DISRUPTION_TARGET, is_terminal};
 use coracle_api::workload::taint::{Taint, UNREACHABLE, UNSCHEDULABLE, tolerations_of};
-use coracle_api::{Object, ObjectKey, Quantity};
+use coracle_api::{Fields, Object, ObjectKey, Quantity};
 use coracle_scheduler::Forecast;
 pub use coracle_scheduler::Stay;
 use coracle_store::View;
@@ -35,6 +36,7 @@ use crate::batch::job::is_last_attempt;
 use crate::node::NodeHealth;
 use crate::node_lifecycle::taint_eviction::EVICTED;
 use crate::object::{selecting, uncached_value_of};
+use crate::pod::Move;
 use crate::relocation::{allowed_surge, controller_of};
 
 /// Why a pod would leave its node.
@@ -149,6 +151,15 @@ pub fn is_bound_to_data(view: &View, pod: &Object) -> bool {
 /// Whether a pod has neither been deleted nor finished, so that its node's loss concerns it.
 pub fn is_active(pod: &Object) -> bool {
     !pod.is_terminating() && !is_terminal(pod.attribute("status.phase"))
+}
+
+/// Whether another pod stands in for this one or is about to, because its node is suspect.
+pub fn has_stand_in(pod: &Object) -> bool {
+    const ANNOTATIONS: Fields = Fields::Only(&[("annotations", Fields::All)]);
+    let head = pod.fields(Fields::Only(&[("metadata", ANNOTATIONS)]));
+    let mark = Pod(&head).metadata().annotations().get(MOVING_ANNOTATION);
+    let marked = mark.zip(pod.metadata().uid.as_ref());
+    is_active(pod) && marked.and_then(|(mark, uid)| Move::of_mark(mark, uid)) == Some(Move::StandIn)
 }
 
 /// Returns where a stored pod keeps its data.

@@ -215,6 +215,13 @@ pub(crate) enum Move {
 }
 
 impl Move {
+    /// Reads the [`MOVING_ANNOTATION`] of the pod with this UID.
+    pub(crate) fn of_mark(mark: &str, pod: &Uid) -> Option<Self> {
+        let suffix = mark.strip_prefix(pod.as_str())?;
+        let mut kinds = [Self::Replacement, Self::StandIn].into_iter();
+        kinds.find(|kind| kind.suffix() == suffix)
+    }
+
     /// What follows the pod's UID in its [`MOVING_ANNOTATION`].
     pub(crate) fn suffix(self) -> &'static str {
         match self {
@@ -247,9 +254,7 @@ impl PodEntry {
     /// Returns why the pod's set keeps an extra pod for it, if it is active.
     fn pending_move(&self) -> Option<Move> {
         let mark = self.pod.metadata.annotations.get(MOVING_ANNOTATION)?;
-        let suffix = mark.strip_prefix(self.uid()?.as_str())?;
-        let mut kinds = [Move::Replacement, Move::StandIn].into_iter();
-        kinds.find(|kind| kind.suffix() == suffix && self.is_active())
+        Move::of_mark(mark, self.uid()?).filter(|_| self.is_active())
     }
 
     /// Whether the pod is active, and gets a replacement or a stand-in on another node.

@@ -5,6 +5,7 @@ use coracle_api::annotations::scale_to_zero::ANNOTATION;
 use coracle_api::phrases;
 use coracle_api::resources::{JOBS, PODS, REPLICA_SETS};
 use coracle_api::typed::{AnyObject, CronJob, Event, Job, Pod, Workload};
+use coracle_controllers::mobility::{has_stand_in, is_active};
 use serde_json::Value;
 
 use crate::finding::{Finding, Relevance};
@@ -96,6 +97,16 @@ pub(crate) fn replicated(view: &AuthorizedView<'_>, workload: Workload<'_>) -> F
                 PODS,
                 &set.fields(Fields::Only(&[("metadata", Fields::All)])),
             ));
+        }
+    }
+    // A pod is no problem of its workload once its stand-in serves.
+    if pods.iter().any(|pod| has_stand_in(pod)) {
+        let others = pods
+            .iter()
+            .filter(|pod| is_active(pod) && !has_stand_in(pod));
+        let ready = others.filter(|pod| Pod(&to_json(pod)).is_ready()).count();
+        if ready as i64 >= desired {
+            pods.retain(|pod| !has_stand_in(pod));
         }
     }
     // The status keeps counting the pods on a lost machine until its node's grace period ends, so

@@ -404,7 +404,13 @@ fn expects_replacement(plane: &DataPlane, view: &View, to: &ServicePort) -> bool
     let selector = service.as_ref().and_then(|it| it.spec.selector.as_ref());
     selector.is_some_and(|selector| {
         let now = plane.api.now().wall;
-        failover::expects_replacement(view, &to.service.namespace, selector, now)
+        failover::expects_replacement(
+            view,
+            &plane.scaler.outages,
+            &to.service.namespace,
+            selector,
+            now,
+        )
     })
 }
 

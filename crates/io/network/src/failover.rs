@@ -16,20 +16,20 @@ use coracle_api::typed::{Node, Workload};
 use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use coracle_api::workload::pod::{is_declared, is_terminal};
 use coracle_api::workload::taint::UNREACHABLE;
-use coracle_api::{Object, ObjectKey};
+use coracle_api::{Fields, Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
 use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// How long after a node has become suspect its pods may still be failing over.
+/// How long after a node has become suspect, or has returned, its pods may still be failing over or
+/// starting again.
 const FAILOVER_MAX: Duration = Duration::from_mins(1);
-/// How long after a lost node has returned its pods may still be about to become ready again.
-const RETURN_MAX: Duration = Duration::from_secs(5);
 
 /// What the cluster says about a node. The view caches this for each version of the Node.
 #[derive(Debug, Deserialize)]
@@ -37,19 +37,16 @@ const RETURN_MAX: Duration = Duration::from_secs(5);
 struct NodeRecord {
     fails_over: bool,
     is_suspect: bool,
-    suspect_since: Option<Timestamp>,
     ready_since: Option<Timestamp>,
 }
 
 impl From<Value> for NodeRecord {
     fn from(value: Value) -> Self {
         let node = Node(&value);
-        let taints = node.spec().taints().filter(|it| it.key == UNREACHABLE);
         let ready_since = node.ready().last_transition_time();
         Self {
             fails_over: is_declared(&value, FEATURE_FAST_FAILOVER),
             is_suspect: node.is_suspect(),
-            suspect_since: taints.filter_map(|taint| taint.time_added).min(),
             ready_since: ready_since.filter(|_| node.is_ready()),
         }
     }
@@ -69,49 +66,69 @@ pub(crate) fn is_suspect(view: &View, node: &str) -> bool {
     record_of(view, node).is_some_and(|record| record.is_suspect)
 }
 
-/// The members' nodes that have recently fallen silent or returned, each with the time.
-#[derive(Debug, Default)]
-struct Disruptions<'a> {
-    silent: BTreeMap<&'a str, Timestamp>,
-    returned: BTreeMap<&'a str, Timestamp>,
+/// Returns since when a version of a Node has been suspect, if it is.
+fn suspect_since(node: &Object) -> Option<Timestamp> {
+    const FEATURES: Fields = Fields::Only(&[("declaredFeatures", Fields::All)]);
+    // The labels save decoding thousands of fake nodes.
+    let labels = &node.metadata().labels;
+    if !labels.contains_key(CONTROL_PLANE_ROLE) && !labels.contains_key(WORKER_ROLE) {
+        return None;
+    }
+    let value = node.fields(Fields::Only(&[("spec", Fields::All), ("status", FEATURES)]));
+    let node = Some(Node(&value)).filter(|node| node.is_suspect())?;
+    let taints = node.spec().taints().filter(|it| it.key == UNREACHABLE);
+    taints.filter_map(|taint| taint.time_added).min()
 }
 
-impl<'a> Disruptions<'a> {
-    fn of(view: &'a View, now: Timestamp) -> Self {
-        let mut disruptions = Self::default();
-        for node in view.list(&NODES, None) {
-            // The labels save decoding thousands of fake nodes.
-            let labels = &node.metadata().labels;
-            if !labels.contains_key(CONTROL_PLANE_ROLE) && !labels.contains_key(WORKER_ROLE) {
-                continue;
-            }
-            let name: &str = &node.key().name;
-            let Some(record) = record_of(view, name).filter(|record| record.fails_over) else {
-                continue;
-            };
-            if let Some(since) = record.suspect_since.filter(|it| now < *it + FAILOVER_MAX) {
-                disruptions.silent.insert(name, since);
-            }
-            if let Some(since) = record.ready_since.filter(|it| now < *it + RETURN_MAX) {
-                disruptions.returned.insert(name, since);
-            }
+/// The nodes whose pods may still be recovering from an outage.
+#[derive(Clone, Debug, Default)]
+struct Outages {
+    /// When each node last became suspect.
+    began: BTreeMap<Arc<str>, Timestamp>,
+}
+
+impl Outages {
+    /// Also reads the recent history of the Nodes. A member that restarts or is removed is no longer
+    /// suspect, but its pods are not ready yet.
+    fn of(view: &View) -> Self {
+        let history = view
+            .changes_after(&NODES, Revision(0))
+            .or_else(|expired| view.changes_after(&NODES, expired.oldest))
+            .unwrap_or_default();
+        let earlier = history.iter().filter_map(|change| change.old.as_ref());
+        let mut began = BTreeMap::new();
+        for node in earlier.chain(view.list(&NODES, None)) {
+            began.extend(suspect_since(node).map(|since| (Arc::clone(&node.key().name), since)));
         }
-        disruptions
+        Self { began }
     }
 
-    /// Whether a pod is on a silent node, may be replacing one that was, or has outlasted an outage.
-    fn concern(&self, pod: &Object) -> bool {
-        let node = pod.attribute("spec.nodeName");
-        let created = pod
-            .metadata()
-            .creation_timestamp
-            .unwrap_or(Timestamp::EPOCH);
-        self.silent.contains_key(node)
-            || self.silent.values().any(|since| created >= *since)
-            || self
-                .returned
-                .get(node)
-                .is_some_and(|since| created < *since)
+    /// Returns the start of the earliest outage whose pods may still be being replaced.
+    fn replacing_since(&self, now: Timestamp) -> Option<Timestamp> {
+        let starts = self.began.values().copied();
+        starts.filter(|began| now < *began + FAILOVER_MAX).min()
+    }
+
+    /// Whether a node's outage has begun or ended only recently.
+    fn disturbs(&self, view: &View, node: &str, now: Timestamp) -> bool {
+        self.began.get(node).is_some_and(|began| {
+            let ended = record_of(view, node).and_then(|record| record.ready_since);
+            now < ended.map_or(*began, |ended| ended.max(*began)) + FAILOVER_MAX
+        })
+    }
+}
+
+/// Keeps the [`Outages`] until a Node changes, because each held connection asks again and again.
+#[derive(Debug, Default)]
+pub(crate) struct OutageCache(Mutex<Option<(Revision, Outages)>>);
+
+impl OutageCache {
+    fn get(&self, view: &View) -> Outages {
+        let revision = view.last_change(&NODES);
+        let mut cached = self.0.lock();
+        cached.take_if(|(read_at, _)| *read_at < revision);
+        let (_, outages) = cached.get_or_insert_with(|| (revision, Outages::of(view)));
+        outages.clone()
     }
 }
 
@@ -119,14 +136,17 @@ impl<'a> Disruptions<'a> {
 /// That is not so if it simply has no pods, or if they fail for a reason of their own.
 pub(crate) fn expects_replacement(
     view: &View,
+    cache: &OutageCache,
     namespace: &str,
     selector: &BTreeMap<String, String>,
     now: Timestamp,
 ) -> bool {
-    let disruptions = Disruptions::of(view, now);
-    if selector.is_empty() || (disruptions.silent.is_empty() && disruptions.returned.is_empty()) {
+    let outages = cache.get(view);
+    let is_disturbed = |node: &str| outages.disturbs(view, node, now);
+    if selector.is_empty() || !outages.began.keys().any(|node| is_disturbed(node)) {
         return false;
     }
+    let replacing_since = outages.replacing_since(now);
     let is_selected = |pod: &Object| {
         let labels = &pod.metadata().labels;
         let mut wanted = selector.iter();
@@ -138,7 +158,11 @@ pub(crate) fn expects_replacement(
         .filter(|pod| !pod.is_terminating() && !is_terminal(pod.attribute("status.phase")))
         .collect();
     if !pods.is_empty() {
-        return pods.iter().any(|pod| disruptions.concern(pod));
+        return pods.iter().any(|pod| {
+            let created = pod.metadata().creation_timestamp;
+            let may_be_replacement = replacing_since.is_some_and(|since| created >= Some(since));
+            may_be_replacement || is_disturbed(pod.attribute("spec.nodeName"))
+        });
     }
 
     // The old pod may have been deleted, and its replacement not created yet.
@@ -152,7 +176,7 @@ pub(crate) fn expects_replacement(
     };
     let sets = view.list(&REPLICA_SETS, Some(namespace));
     let mut sets = sets.chain(view.list(&STATEFUL_SETS, Some(namespace)));
-    !disruptions.silent.is_empty() && sets.any(|set| wants_pods(set))
+    replacing_since.is_some() && sets.any(|set| wants_pods(set))
 }
 
 /// Wraps a stream so that a read or write that waits fails once `end` completes.
@@ -277,7 +301,13 @@ mod tests {
         });
         let selector = BTreeMap::from([("app".into(), "web".into())]);
         let view = view_of(&[node, object]);
-        expects_replacement(&view, "default", &selector, at(SUSPECTED + after))
+        expects_replacement(
+            &view,
+            &OutageCache::default(),
+            "default",
+            &selector,
+            at(SUSPECTED + after),
+        )
     }
 
     #[test]

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::DataPlane;
+use crate::failover::OutageCache;
 
 mod hold;
 mod index;
@@ -27,6 +28,8 @@ pub struct Scaler {
     state: Mutex<State>,
     /// Signals a new entry in `State::wanted`.
     queued: Notify,
+    /// The other reason to hold a connection.
+    pub(crate) outages: OutageCache,
 }
 
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use coracle_api::resources::{
 use coracle_api::{Gvk, ObjectKey};
 use coracle_base::{Instant, LookupMap, Rng};
 
-use self::moves::{MOVE_CHECK_INTERVAL, MOVE_TIME_MAX};
+use self::moves::{DISMISSAL_DELAY, MOVE_CHECK_INTERVAL, MOVE_TIME_MAX};
 use self::status::Counts;
 use self::surplus::Ranking;
 use crate::manager::ACTIONS_MAX;
@@ -34,7 +34,7 @@ struct Progress {
     ranking: Ranking,
     /// The time after which the status is sent ahead of a full batch.
     status_due: Instant,
-    /// Since when moving pods have waited for the next replacement.
+    /// Since when moving pods have waited for the next replacement, or have been back from an outage.
     moving_since: Option<Instant>,
 }
 
@@ -130,14 +130,19 @@ impl Controller for ReplicaSetController {
         let held = held.map(|(wait, _)| wait);
         let counts = Counts::of(context, object, &value);
         let now = context.now.mono;
-        if let Some(dismissal) = moves::dismiss_stand_in(context, &set, &counts) {
-            actions.extend(dismissal);
-            return actions.into();
-        }
-        if !moves::is_any_waiting(context, &set, &counts) {
+        if moves::is_any_waiting(context, &set, &counts) {
+            let waited = now.saturating_since(*progress.moving_since.get_or_insert(now));
+            if waited >= DISMISSAL_DELAY
+                && let Some(dismissal) = moves::dismiss_stand_in(context, &set, &counts)
+            {
+                actions.extend(dismissal);
+                return actions.into();
+            }
+            if waited >= MOVE_TIME_MAX {
+                actions.extend(moves::cancel(context, &set));
+            }
+        } else {
             progress.moving_since = None;
-        } else if now >= *progress.moving_since.get_or_insert(now) + MOVE_TIME_MAX {
-            actions.extend(moves::cancel(context, &set));
         }
         let awaits_exit = moves::awaits_exit(context, &set, &counts);
         let finishing = finished::check(context, &set, &counts);

@@ -79,7 +79,8 @@ impl Controller for DisruptionController {
                     stale.remove(name);
                     waits.push(left);
                 }
-                _ => healthy += i64::from(entry.pod.is_ready()),
+                // A pod with a stand-in is probably gone, and must not let that be evicted.
+                _ => healthy += i64::from(entry.pod.is_ready() && !entry.has_stand_in()),
             }
         }
         let (mut status, reason, message, event) = match counts(

@@ -16,6 +16,7 @@ use coracle_api::{Object, ObjectKey, Quantity};
 use coracle_store::View;
 use serde_json::{Map, Value, json};
 
+use crate::mobility::is_given_up;
 use crate::object::{patch, read, value_of};
 use crate::pod::PodEntry;
 use crate::{Context, Controller, Outcome, PodIndex, Watch};
@@ -60,13 +61,14 @@ impl Controller for ResourceQuotaController {
                         continue;
                     };
                     // A pod on a lost node is never confirmed as stopped. Release its resources
-                    // after the grace period, so that it does not block its replacement.
+                    // after the grace period, or as soon as it is given up, so that it does not block
+                    // its replacement.
                     let end = one
                         .metadata()
                         .deletion_timestamp
                         .filter(|_| *resource == PODS);
                     let left = end.map(|end| end.saturating_since(now.wall));
-                    let is_overdue = left == Some(Duration::ZERO);
+                    let is_overdue = left == Some(Duration::ZERO) || is_given_up(view, one);
                     outcome.requeue_after = outcome
                         .requeue_after
                         .into_iter()

@@ -126,7 +126,10 @@ impl RolloutLimits {
             .map(|pod| {
                 let ready_since = serving.ready_since(now, pod);
                 let available_at = ready_since.map(|since| since.truncate_to_secs() + min_ready);
-                (pod.metadata().uid.as_ref(), available_at.filter(|at| *at <= now))
+                (
+                    pod.metadata().uid.as_ref(),
+                    available_at.filter(|at| *at <= now),
+                )
             })
             .collect();
         // Like a deleted pod, one that has a stand-in may still be running, but does not count.

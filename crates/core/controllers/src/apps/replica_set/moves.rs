@@ -16,6 +16,9 @@ use crate::{Action, Context};
 
 /// How long a replacement may take to become available. After that, the old pod stays.
 pub(super) const MOVE_TIME_MAX: Duration = Duration::from_mins(5);
+/// How long a stand-in stays after its pod's node has returned. If that node has restarted, its pods
+/// still look ready until it has reported on them.
+pub(super) const DISMISSAL_DELAY: Duration = Duration::from_secs(5);
 /// How often a set checks on a move, because it watches neither that time nor the nodes.
 pub(super) const MOVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -70,29 +73,24 @@ pub(super) fn dismiss_stand_in(
     }
     let is_available =
         |entry: &PodEntry| entry.is_available(min_ready(set.value), context.now.wall);
-    let mut returned = waiting(context, set).filter(|entry| entry.has_stand_in());
-    returned.find_map(|original| {
-        let node = &original.pod.spec.node_name;
-        let stand_in = pods(context, set)
-            .filter(|it| it.is_active() && !it.is_moving() && it.pod.spec.node_name != *node)
-            .max_by_key(|it| (it.object.metadata().creation_timestamp, !is_available(it)))
-            .filter(|_| counts.active >= counts.desired);
-        let Some(stand_in) = stand_in else {
-            return Some(vec![unmark(original)]);
-        };
-        // The pods of a node that was lost take a moment to become ready again.
-        if is_available(stand_in) && !is_available(original) {
-            return None;
-        }
-        let name = &stand_in.object.key().name;
-        let message = format!("Deleting the stand-in {name}, because node {node} responds again");
-        let is_deleted = [stand_in.object.key().clone()];
-        Some(vec![
-            delete(&stand_in.object, None),
-            unmark(original).after(is_deleted.clone()),
-            notice(&original.object, "Staying", message).after(is_deleted),
-        ])
-    })
+    // The pods of a node that was lost or has restarted take a while to become available again.
+    let original = waiting(context, set).find(|it| it.has_stand_in() && is_available(it))?;
+    let node = &original.pod.spec.node_name;
+    let stand_in = pods(context, set)
+        .filter(|it| it.is_active() && !it.is_moving() && it.pod.spec.node_name != *node)
+        .max_by_key(|it| (it.object.metadata().creation_timestamp, !is_available(it)))
+        .filter(|_| counts.active >= counts.desired);
+    let Some(stand_in) = stand_in else {
+        return Some(vec![unmark(original)]);
+    };
+    let name = &stand_in.object.key().name;
+    let message = format!("Deleting the stand-in {name}, because node {node} responds again");
+    let is_deleted = [stand_in.object.key().clone()];
+    Some(vec![
+        delete(&stand_in.object, None),
+        unmark(original).after(is_deleted.clone()),
+        notice(&original.object, "Staying", message).after(is_deleted),
+    ])
 }
 
 fn unmark(entry: &PodEntry) -> Action {
