@@ -30,9 +30,25 @@ pub(crate) struct RolloutLimits {
     /// For each Deployment, the ready pods that were lost with their node and not yet made up for,
     /// and when.
     lost: BTreeMap<Uid, BTreeMap<Uid, Timestamp>>,
+    /// The pods that have had a stand-in, and when their mark was removed.
+    stood_in_for: BTreeMap<Uid, Option<Timestamp>>,
 }
 
 impl RolloutLimits {
+    /// Whether a pod is left out of the surge. Like a deleted pod, one that has a stand-in may still
+    /// be running. Once its mark is removed, its set needs another step to delete any surplus.
+    fn is_stood_in_for(&mut self, now: Timestamp, pod: &Object) -> bool {
+        let Some(uid) = &pod.metadata().uid else {
+            return false;
+        };
+        if has_stand_in(pod) {
+            self.stood_in_for.insert(uid.clone(), None);
+            return true;
+        }
+        let unmarked_at = self.stood_in_for.get_mut(uid);
+        unmarked_at.is_some_and(|at| now < *at.get_or_insert(now) + IN_FLIGHT_GRACE)
+    }
+
     /// Checks every Deployment if a pod or one of its owners has changed.
     pub(super) fn changed(
         &mut self,
@@ -118,7 +134,10 @@ impl RolloutLimits {
             .flat_map(|set| view.owned_by(set))
             .filter(|pod| is_active(pod));
         let pods: Vec<_> = pods.collect();
-        let stand_ins = pods.iter().filter(|pod| has_stand_in(pod)).count() as u64;
+        let stand_ins = pods
+            .iter()
+            .filter(|pod| self.is_stood_in_for(now, pod))
+            .count() as u64;
         // Find out which pods are available. The API counts from the start of the second in which a
         // pod became ready.
         let pods: BTreeMap<Option<&Uid>, Option<Timestamp>> = pods
@@ -132,7 +151,6 @@ impl RolloutLimits {
                 )
             })
             .collect();
-        // Like a deleted pod, one that has a stand-in may still be running, but does not count.
         let active = pods.len() as u64 - stand_ins;
         let available = pods.values().flatten().count() as u64;
         let missing = replicas.saturating_sub(available + unavailable) as usize;
@@ -164,7 +182,12 @@ impl RolloutLimits {
         // Drop recovered pods first. If one stayed in place of a deleted pod, its next loss would
         // not count.
         over.sort_by_key(|pod| !pods.contains_key(&Some(pod)));
-        over.truncate(lost.len() - missing);
+        let has_just_recovered = |pod: &&Uid| {
+            let available_since = pods.get(&Some(*pod)).copied().flatten();
+            available_since.is_some_and(|since| !is_past(since))
+        };
+        let just_recovered = lost.keys().filter(has_just_recovered).count();
+        over.truncate(lost.len().saturating_sub(missing + just_recovered));
         lost.retain(|pod, _| !over.contains(pod));
         Ok(())
     }

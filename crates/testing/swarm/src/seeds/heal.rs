@@ -176,15 +176,21 @@ impl Run<'_> {
         }
     }
 
-    /// A member that has received a heartbeat but no entry knows nobody to send a message to. Its
-    /// driver dials the members in its file, and passes their refusal on (`peers/src/network.rs`).
-    /// The member must then exit by itself.
+    /// Some removed members ask nobody who could tell them: one that has no entry, one that lacks the
+    /// entry that added it, and a learner whose voters are all gone. Their driver dials the other
+    /// members, and passes their refusal on (`peers/src/network.rs`). The member must then exit by
+    /// itself.
     fn refuse_removed_dialers(&mut self) {
         let Some(leader) = self.c.leader_of(Side::All) else {
             return;
         };
         for status in self.c.statuses() {
-            if status.last == 0 && self.c.wanted(status.id) == Some(Wants::Removed) {
+            let mut voters = status.membership.voters.iter();
+            let knows_no_voter = voters.all(|voter| self.removed.contains(voter));
+            let known = status.membership.members();
+            let asks_nobody = knows_no_voter || !known.contains(&status.id);
+            let hears_nobody = status.last == 0 || (asks_nobody && known.contains(&leader));
+            if hears_nobody && self.c.wanted(status.id) == Some(Wants::Removed) {
                 self.c.world.refuse_as_removed(leader, status.id);
             }
         }
