@@ -529,7 +529,10 @@ impl World {
 pub(crate) fn component(name: &str) -> Vec<u8> {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let target = BUILT.get_or_init(|| {
-        let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/guests/Cargo.toml");
+        let manifest = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../tests/guests/Cargo.toml"
+        );
         let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("test-guests");
         let built = Command::new(env!("CARGO"))
             .args([
