@@ -1,12 +1,13 @@
 //! A cluster embedded in a program: starts, restarts and misconfiguration.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use coracle::{Cluster, ClusterBuilder, ErrorKind};
+use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind};
 use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
 use crate::support::requests::SendRequest as _;
+use crate::support::waiting::{TIMEOUT, eventually};
 
 const SHORT: Duration = Duration::from_millis(50);
 
@@ -195,9 +196,13 @@ async fn two_clusters_in_one_process_are_isolated() {
     assert_ne!(one.token(), other.token());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_wait_reports_the_unmet_condition() {
-    let cluster = without_nodes().start().await.unwrap();
+    let cluster = without_nodes()
+        .clock(ClusterClock::Virtual)
+        .start()
+        .await
+        .unwrap();
     let waited =
         |object: &'static str, condition: &'static str| cluster.wait_for(object, condition, SHORT);
     let error = waited("namespace/default", "phase=Terminating")
@@ -307,11 +312,8 @@ async fn a_dropped_cluster_stops() {
         .unwrap();
     let address = cluster.address().unwrap();
     drop(cluster);
-    let given_up = Instant::now() + Duration::from_secs(10);
-    while let Err(error) = tokio::net::TcpListener::bind(address).await {
-        assert!(Instant::now() < given_up, "{error}");
-        tokio::task::yield_now().await;
-    }
+    let bind = async || tokio::net::TcpListener::bind(address).await.ok();
+    eventually("the address is free", TIMEOUT, bind).await;
 }
 
 #[cfg(unix)]
@@ -338,17 +340,13 @@ async fn no_pod_can_mount_the_default_or_a_custom_code_cache() {
             .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}))
             .await
             .unwrap();
-        let is_hidden = crate::support::waiting::eventually(
-            "the pod has started or not",
-            Duration::from_mins(1),
-            async || {
-                let events = read(&cluster, "/api/v1/namespaces/default/events")
-                    .await
-                    .to_string();
-                (events.contains("the node hides") || events.contains("\"Started\""))
-                    .then(|| events.contains("the node hides"))
-            },
-        );
+        let is_hidden = eventually("the pod has started or not", TIMEOUT, async || {
+            let events = read(&cluster, "/api/v1/namespaces/default/events")
+                .await
+                .to_string();
+            (events.contains("the node hides") || events.contains("\"Started\""))
+                .then(|| events.contains("the node hides"))
+        });
         assert!(is_hidden.await, "a pod has mounted {}", directory.display());
         cluster.shutdown().await.unwrap();
     }

@@ -15,11 +15,10 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::support::requests::SendRequest as _;
-use crate::support::waiting::eventually;
+use crate::support::waiting::{TIMEOUT, eventually};
 
 mod services;
 
-const TIMEOUT: Duration = Duration::from_mins(2);
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 fn builder() -> ClusterBuilder {

@@ -1,15 +1,14 @@
 //! Real guests on the test's own runtime: how they start, wait and exit.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle::Cluster;
 use coracle_api::{Method, Request, UserInfo};
 use serde_json::json;
 
+use crate::clock::advances_during;
 use crate::support::requests::SendRequest as _;
-use crate::support::virtual_time::{
-    REAL_TIME_MAX, apply, deployment, pods, read, status, virtual_cluster,
-};
+use crate::support::virtual_time::{apply, deployment, pods, read, status, virtual_cluster};
 
 const TRAP: &str = r#"(module (func (export "_start") unreachable))"#;
 const SPIN: &str = r#"(module (func (export "_start") (loop (br 0))))"#;
@@ -60,7 +59,6 @@ async fn restarts_after(cluster: &Cluster, pod: &str, seconds: u64) -> i64 {
 
 #[tokio::test(start_paused = true)]
 async fn a_deployment_of_a_module_becomes_available() {
-    let real = Instant::now();
     let cluster = cluster().await;
     let started = cluster.now();
     cluster.apply(&deployment("sleep", 3)).await.unwrap();
@@ -74,12 +72,10 @@ async fn a_deployment_of_a_module_becomes_available() {
         "4"
     );
     cluster.shutdown().await.unwrap();
-    assert!(real.elapsed() < REAL_TIME_MAX);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_module_in_a_crash_loop_waits_ten_twenty_and_forty_seconds() {
-    let real = Instant::now();
     let cluster = cluster().await;
     apply(&cluster, "trap", "Always", json!({})).await;
     // It starts at 0, 0, 10, 30, 70, 150 and 310 s.
@@ -93,22 +89,18 @@ async fn a_module_in_a_crash_loop_waits_ten_twenty_and_forty_seconds() {
         status["lastState"]["terminated"]["exitCode"], 134,
         "{status:#}"
     );
-    assert!(real.elapsed() < REAL_TIME_MAX);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_guest_sleeps_for_an_hour_of_the_tests_time() {
-    let real = Instant::now();
     let cluster = cluster().await;
     let started = cluster.now();
     apply(&cluster, "sleep", "Never", json!({})).await;
-    cluster
-        .wait_for("pod/sleep", "phase=Succeeded", Duration::from_hours(2))
-        .await
-        .unwrap();
+    let succeeded = cluster.wait_for("pod/sleep", "phase=Succeeded", Duration::from_hours(2));
+    let advances = advances_during(async { succeeded.await.unwrap() }).await;
+    assert!(advances < 10_000, "the clock advanced {advances} times");
     let passed = cluster.now().duration_since(started).unwrap();
     assert!((3600..3610).contains(&passed.as_secs()), "{passed:?}");
-    assert!(real.elapsed() < REAL_TIME_MAX);
 }
 
 #[tokio::test(start_paused = true)]
@@ -179,11 +171,14 @@ async fn guests_stop_with_their_cluster() {
     one.wait_for("pod/spin", "Ready", Duration::from_mins(1))
         .await
         .unwrap();
+    // A spinning guest advances the clock after each slice of its work.
+    let second = tokio::time::sleep(Duration::from_secs(1));
+    let advances = advances_during(second).await;
+    assert!(advances >= 10, "the clock advanced {advances} times");
+
     one.shutdown().await.unwrap();
-    // A guest that kept spinning would delay this for minutes.
-    let real = Instant::now();
-    tokio::time::sleep(Duration::from_hours(10)).await;
-    assert!(real.elapsed() < REAL_TIME_MAX);
+    let advances = advances_during(tokio::time::sleep(Duration::from_mins(1))).await;
+    assert!(advances < 10, "the clock advanced {advances} times");
 }
 
 #[tokio::test(start_paused = true)]

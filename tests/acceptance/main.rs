@@ -3,7 +3,11 @@
 //!
 //! It links what `cargo run` has built, so it has no `kube::Client`. It needs no WebAssembly
 //! target, so its guests are functions or WebAssembly text.
+//!
+//! It must pass on a busy machine, so only tests under virtual time say how long something takes.
+//! The others wait with `support::waiting::TIMEOUT`.
 
+mod clock;
 mod embedding;
 mod functions;
 mod guests;

@@ -6,8 +6,9 @@ use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind};
 use coracle_api::{Method, Request, Response, UserInfo};
 use serde_json::json;
 
+use crate::clock::advances_during;
 use crate::support::requests::SendRequest as _;
-use crate::support::waiting::eventually;
+use crate::support::waiting::{TIMEOUT, eventually};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -36,7 +37,7 @@ fn succeeded(response: &Response) {
 /// Creates through a member, and retries while there is no leader. A create with an unknown outcome
 /// may already have succeeded.
 async fn create_with_retries(cluster: &Cluster, member: u64, name: &str) {
-    eventually("there is a leader", Duration::from_secs(20), async || {
+    eventually("there is a leader", TIMEOUT, async || {
         let response = cluster.member(member).request(create(name)).await.unwrap();
         (response.is_success() || response.status == 409).then_some(())
     })
@@ -249,7 +250,9 @@ async fn members_elect_and_replace_their_leader_under_virtual_time() {
     let leader = cluster.leader().unwrap();
     cluster.member(leader).kill();
     let other = follower(&cluster);
+    let killed = cluster.now();
     create_with_retries(&cluster, other, "after").await;
+    assert!(cluster.now() < killed + Duration::from_secs(20));
     assert_ne!(cluster.leader().unwrap(), leader);
     cluster.member(leader).start().await.unwrap();
     assert_eq!(
@@ -263,19 +266,8 @@ async fn members_elect_and_replace_their_leader_under_virtual_time() {
 async fn an_idle_hour_has_no_heartbeats_and_failures_after_it_are_noticed_as_soon() {
     let cluster = three().clock(ClusterClock::Virtual).start().await.unwrap();
     let idle_hour = async || {
-        // The paused clock advances once each time the runtime parks.
-        let parks = || {
-            tokio::runtime::Handle::current()
-                .metrics()
-                .worker_park_count(0)
-        };
-        let before = parks();
-        tokio::time::sleep(Duration::from_hours(1)).await;
-        assert!(
-            parks() - before < 1_000,
-            "the clock advanced {} times",
-            parks() - before
-        );
+        let advances = advances_during(tokio::time::sleep(Duration::from_hours(1))).await;
+        assert!(advances < 1_000, "the clock advanced {advances} times");
     };
     idle_hour().await;
     let first = cluster.leader().unwrap();

@@ -9,7 +9,6 @@ use coracle_api::{Method, Request, UserInfo};
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
-use tokio::time::Instant;
 
 use crate::support::plugins::*;
 use crate::support::requests::SendRequest as _;
@@ -124,7 +123,7 @@ async fn a_version_that_does_not_start_is_rolled_back_promptly_with_its_cause() 
         let plugin = pricing(&cluster, priced(150)).deploy().await.unwrap();
         let pods = of_pods(&cluster, "/metadata/uid").await;
         let oversized = priced(1).replace("(memory 1)", "(memory 2048)");
-        let start = Instant::now();
+        let start = cluster.now();
         for (component, cause) in [(trapping_at_start(), "unreachable"), (oversized, "memory")] {
             let result = plugin.update(component).await;
             assert_refused(result, PluginErrorKind::StartFailed, cause);
@@ -150,7 +149,7 @@ async fn a_version_that_does_not_start_is_rolled_back_promptly_with_its_cause() 
         assert_settled(&cluster, &plugin, 150).await;
 
         assert_eq!(of_pods(&cluster, "/metadata/uid").await, pods);
-        assert!(start.elapsed() < Duration::from_secs(20));
+        assert!(cluster.now() < start + Duration::from_secs(20));
         cluster.shutdown().await.unwrap();
     }
 }

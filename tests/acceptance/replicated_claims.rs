@@ -3,11 +3,14 @@
 use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Router};
-use coracle::Cluster;
 use coracle::function::Context;
+use coracle::{Cluster, ClusterBuilder, ClusterClock};
 
-use crate::support::claims::{IMAGE, TIMEOUT, claim, survives_the_loss_of_its_member, workload};
-use crate::support::waiting::eventually;
+use crate::support::claims::{
+    FAILOVER, IMAGE, claim, survives_the_loss_of_its_member, until_runs_on, until_served,
+    with_notes, workload,
+};
+use crate::support::waiting::{TIMEOUT, eventually};
 
 const NOTES: &str = "/data/notes";
 
@@ -20,19 +23,31 @@ async fn add(context: Extension<Context>, Path(word): Path<String>) {
     context.write(NOTES, notes).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_function_fails_over_with_its_files_and_the_lost_member_catches_up() {
+fn three_members() -> ClusterBuilder {
     let serve = async |context: Context| {
         let router = Router::new()
             .route("/", get(list))
             .route("/add/{word}", get(add));
         context.serve(8080, router).await
     };
-    let builder = Cluster::builder()
+    Cluster::builder()
         .name("node")
         .members(3)
-        .function(IMAGE, serve);
-    survives_the_loss_of_its_member(builder, "Deployment").await;
+        .function(IMAGE, serve)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_fails_over_with_its_files_and_the_lost_member_catches_up() {
+    survives_the_loss_of_its_member(three_members(), "Deployment", TIMEOUT).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_serves_the_files_within_the_promised_time() {
+    let builder = three_members().clock(ClusterClock::Virtual).seed(1);
+    let cluster = with_notes(builder, "Deployment").await;
+    let lost = until_runs_on(&cluster, |_| true).await;
+    cluster.member(lost).kill();
+    until_served(&cluster, "first", FAILOVER).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::support::claims::*;
 use crate::support::component::component;
 use crate::support::requests::SendRequest as _;
-use crate::support::waiting::eventually;
+use crate::support::waiting::{TIMEOUT, eventually};
 
 fn members(count: u64) -> ClusterBuilder {
     Cluster::builder()
@@ -26,14 +26,14 @@ fn members(count: u64) -> ClusterBuilder {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 async fn a_deployment_fails_over_and_the_lost_member_catches_up() {
-    survives_the_loss_of_its_member(members(3), "Deployment").await;
+    survives_the_loss_of_its_member(members(3), "Deployment", FAILOVER).await;
 }
 
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 async fn a_stateful_set_fails_over_and_the_lost_member_catches_up() {
-    survives_the_loss_of_its_member(members(3), "StatefulSet").await;
+    survives_the_loss_of_its_member(members(3), "StatefulSet", FAILOVER).await;
 }
 
 #[needs_wasm_targets]

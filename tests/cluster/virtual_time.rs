@@ -10,8 +10,12 @@ use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
 use crate::support::requests::SendRequest as _;
-use crate::support::virtual_time::{REAL_TIME_MAX, deployment, pods, read, virtual_cluster};
+use crate::support::virtual_time::{deployment, pods, read, virtual_cluster};
 use crate::support::waiting::eventually;
+
+/// The real time allowed for a virtual hour in a debug build on a busy machine. A test that
+/// actually sleeps exceeds it.
+const REAL_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Returns the default objects that depend on no option, without their UIDs, revisions and times.
 async fn common_objects(builder: ClusterBuilder) -> Vec<Value> {

@@ -259,6 +259,34 @@ fn no_test_sleeps_in_real_time() {
     );
 }
 
+/// A newcomer runs the acceptance suite on a machine that may be busy with anything else.
+#[test]
+fn the_acceptance_suite_names_durations_only_under_virtual_time() {
+    const WHY: &str = "use virtual time, or wait with `support::waiting::TIMEOUT`";
+    let directories = ["tests/acceptance/", "tests/cluster/support/"];
+    for path in sources() {
+        if !directories.iter().any(|it| path.starts_with(it)) {
+            continue;
+        }
+        let text = read(&path);
+        let reads_real_clock = |line: &str| {
+            line.contains("SystemTime::now")
+                || (line.contains("std::time") && line.contains("Instant"))
+        };
+        assert!(!text.lines().any(reads_real_clock), "{path}: {WHY}");
+
+        // rustfmt ends each top-level function with a brace in the first column.
+        for item in text.split("\n}\n") {
+            let Some((_, test)) = item.split_once("#[tokio::test") else {
+                continue;
+            };
+            let is_virtual = test.starts_with("(start_paused = true)");
+            let names_time = test.contains("Duration::") || test.contains(".elapsed()");
+            assert!(is_virtual || !names_time, "{path}: {WHY}:{test}");
+        }
+    }
+}
+
 /// The files outside the `disk` crate that sync or rename files themselves, each with its reason.
 const OWN_WRITES: &[(&str, &str)] = &[
     ("crates/driver/server/src/audit.rs", "rotates a log"),

@@ -5,7 +5,7 @@
 //! file systems with a program.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle::testing::Script;
 use coracle::{Cluster, ClusterBuilder};
@@ -17,6 +17,7 @@ use crate::harness::guest::Guest;
 use crate::harness::kubectl::finish;
 use crate::requests::SendRequest as _;
 use crate::tests;
+use crate::waiting::TIMEOUT;
 
 tests! {
     pods_behave_as_containers: [DockerEngine],
@@ -25,8 +26,6 @@ tests! {
     pods_behave_as_wasm: [],
 }
 
-/// A timeout that nothing here should reach.
-const TIMEOUT: Duration = Duration::from_mins(2);
 /// Images that exit immediately with a code, and one that runs until it is stopped.
 const SUCCEEDS: &str = "behaviors.test/succeeds:2";
 const FAILS: &str = "behaviors.test/fails:2";
@@ -46,15 +45,19 @@ async fn read(cluster: &Cluster, path: &str) -> Value {
 
 /// Waits until the object at a path satisfies `holds`. A failure shows the last response.
 async fn until(cluster: &Cluster, path: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let found = read(cluster, path).await;
-        if holds(&found) {
-            return found;
+    let mut found = Value::Null;
+    let poll = async {
+        loop {
+            found = read(cluster, path).await;
+            if holds(&found) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        assert!(Instant::now() < deadline, "{path} never {what}: {found:#}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    };
+    let polled = tokio::time::timeout(TIMEOUT, poll).await;
+    assert!(polled.is_ok(), "{path} never {what}: {found:#}");
+    found
 }
 
 /// Like `until`, but for a pod.
@@ -339,11 +342,14 @@ async fn rules_restart_one_container_or_all_of_them(cluster: &Cluster) {
             json!({"restartPolicy": "Never", "initContainers": sidecar, "containers": containers});
         cluster.apply(&pod(name, &spec)).await.unwrap();
         let again = until_pod(cluster, name, "restarted", |pod| {
-            main_status(pod)["restartCount"] == 1
+            main_status(pod)["restartCount"].as_u64() >= Some(1)
         })
         .await;
+        // On a busy machine, the test may not see the pod before its second restart.
+        let restarts = main_status(&again)["restartCount"].as_u64().unwrap();
         assert_eq!(
-            again["status"]["initContainerStatuses"][0]["restartCount"], init_restarts,
+            again["status"]["initContainerStatuses"][0]["restartCount"],
+            init_restarts * restarts,
             "{again}"
         );
         assert_eq!(again["status"]["phase"], "Running");
@@ -362,7 +368,9 @@ async fn a_container_waits_for_the_image_of_its_volume(cluster: &Cluster) {
         .await
         .unwrap();
     until_pod(cluster, "unmounted", "waited", |pod| {
-        main_status(pod)["state"]["waiting"]["reason"] == "ErrImagePull"
+        // The first reason lasts only until the backoff begins.
+        let reason = &main_status(pod)["state"]["waiting"]["reason"];
+        reason == "ErrImagePull" || reason == "ImagePullBackOff"
     })
     .await;
 }

@@ -7,6 +7,9 @@ mod behaviors;
 mod readme;
 #[path = "../../cluster/support/requests.rs"]
 mod requests;
+#[path = "../../cluster/support/waiting.rs"]
+#[expect(dead_code, reason = "this program shares only the deadline")]
+mod waiting;
 
 #[path = "../../e2e/harness"]
 #[expect(dead_code, reason = "`tests/e2e` uses all of it")]

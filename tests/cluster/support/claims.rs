@@ -8,21 +8,17 @@ use coracle_api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
 use super::requests::SendRequest as _;
-use super::waiting::eventually;
+use super::waiting::{TIMEOUT, eventually};
 
 pub(crate) const IMAGE: &str = "example.com/notes:1";
 
 pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// A timeout that nothing here should reach. It is far below the five minutes after which the node
-/// lifecycle replaces a pod.
-pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
-
 /// The promised time until a replacement serves.
 pub(crate) const FAILOVER: Duration = Duration::from_secs(20);
 
-/// How long one request may take. A request to a lost node may never be answered.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// When a request is sent again. A request to a lost node may never be answered.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn claim(size: &str) -> Value {
     json!({
@@ -127,12 +123,17 @@ pub(crate) async fn drain_to(cluster: &Cluster, target: u64) {
     until_runs_on(cluster, |member| member == target).await;
 }
 
-pub(crate) async fn survives_the_loss_of_its_member(builder: ClusterBuilder, kind: &str) {
+/// Kills the member that runs the pod, and expects a replacement to serve within `limit`.
+pub(crate) async fn survives_the_loss_of_its_member(
+    builder: ClusterBuilder,
+    kind: &str,
+    limit: Duration,
+) {
     let directory = tempfile::tempdir().unwrap();
     let cluster = with_notes(builder.data_dir(directory.path().join("data")), kind).await;
     let lost = until_runs_on(&cluster, |_| true).await;
     cluster.member(lost).kill();
-    until_served(&cluster, "first", FAILOVER).await;
+    until_served(&cluster, "first", limit).await;
     add(&cluster, "second").await;
 
     cluster.member(lost).start().await.unwrap();

@@ -15,6 +15,7 @@ use super::requests::SendRequest as _;
 
 pub(crate) use self::bindings::Pricing;
 pub(crate) use self::bindings::test::shop::stock;
+pub(crate) use super::waiting::TIMEOUT;
 
 pub(crate) mod bindings {
     coracle::bindgen!(Pricing {
@@ -26,8 +27,6 @@ pub(crate) mod bindings {
     });
 }
 
-/// A timeout that nothing here should reach.
-pub(crate) const TIMEOUT: Duration = Duration::from_mins(3);
 pub(crate) const STOCK: &str = "test:shop/stock";
 
 // The counts that make `priced` misbehave.

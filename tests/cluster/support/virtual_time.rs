@@ -8,10 +8,6 @@ use serde_json::{Value, json};
 
 use super::requests::SendRequest as _;
 
-/// The real time allowed for a virtual hour in a debug build on a busy machine. A test that
-/// actually sleeps exceeds it.
-pub(crate) const REAL_TIME_MAX: Duration = Duration::from_secs(20);
-
 pub(crate) fn virtual_cluster() -> ClusterBuilder {
     Cluster::builder().clock(ClusterClock::Virtual).seed(7)
 }

@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+/// The deadline against hangs, which nothing should reach even on a busy machine. It is below the
+/// five minutes after which Kubernetes would replace the pod of a lost node.
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(3);
+
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -5,8 +5,9 @@ use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The timeout of a command. Only one that hangs takes this long.
-const LIMIT: Duration = Duration::from_secs(90);
+/// The timeout of a command. Only one that hangs takes this long, since it exceeds the two minutes
+/// for which the README's commands wait.
+const LIMIT: Duration = Duration::from_mins(3);
 
 /// The result of a command.
 #[derive(Clone)]
