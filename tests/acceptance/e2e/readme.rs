@@ -29,12 +29,16 @@ impl Running {
             address: Address::claim(),
         };
         let listen = cluster.address.any_port();
-        let up = format!("coracle up -d --listen {listen} --docker off --host-network off");
+        let mut up = format!("coracle up -d --listen {listen}");
+        // Without an Engine, only root would change the network, which other tests are using.
+        if rustix::process::geteuid().is_root() {
+            up.push_str(" --host-network off");
+        }
         cluster.shell(&up).ok();
         cluster
     }
 
-    /// Runs a script in the home directory, without the user's environment.
+    /// Runs a script in the home directory, without the user's environment and Docker Engine.
     fn shell(&self, script: &str) -> CommandOutput {
         let mut shell = Command::new("sh");
         shell
@@ -43,6 +47,7 @@ impl Running {
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
             .env("HOME", self.home.path())
+            .env("DOCKER_HOST", "unix:///absent")
             .current_dir(self.home.path());
         finish(shell)
     }

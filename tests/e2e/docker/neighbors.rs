@@ -63,7 +63,7 @@ impl Machine {
 
     fn start(&mut self) {
         let program = self.hosts.on(0, &(self.program)(&self.cluster));
-        let up = ["up", "--name", &self.docker.node, "--host-network", "auto"];
+        let up = ["up", "--name", &self.docker.node];
         let arguments = [&up[..], &["--docker", self.docker.socket()]].concat();
         self.cluster.run_program(program, &arguments);
     }

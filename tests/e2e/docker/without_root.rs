@@ -61,15 +61,7 @@ fn without_root_a_helper_routes_containers_to_services_and_exits_with_its_proces
     let engine = Engine::new(Some(hosts.name(0)));
     let docker = Docker::at(&engine.host());
     let mut cluster = Cluster::not_started();
-    let up = [
-        "up",
-        "--name",
-        &docker.node,
-        "--docker",
-        docker.socket(),
-        "--host-network",
-        "auto",
-    ];
+    let up = ["up", "--name", &docker.node, "--docker", docker.socket()];
     cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &up);
     assert!(
         !cluster.output().contains("it takes root"),
@@ -157,14 +149,7 @@ fn a_node_whose_engine_has_another_network_takes_no_containers_and_says_why() {
     let engine = Engine::new(None);
     let docker = Docker::at(&engine.host());
     let mut cluster = Cluster::not_started();
-    let up = [
-        "up",
-        "--name",
-        &docker.node,
-        "--host-network",
-        "auto",
-        "--docker",
-    ];
+    let up = ["up", "--name", &docker.node, "--docker"];
     let with_engine = [&up[..], &[docker.socket()]].concat();
     cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &with_engine);
     cluster.write("application.yaml", APPLICATION);

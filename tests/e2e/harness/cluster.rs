@@ -9,6 +9,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use super::address::Address;
 use super::eventually;
+use super::hosts::Hosts;
 use super::user::{User, program};
 
 /// How a cluster is started.
@@ -105,19 +106,23 @@ impl Cluster {
         self.until_up();
     }
 
-    /// Starts a program without waiting for it.
+    /// Starts a program without waiting for it. It has a user's defaults, except for those that
+    /// tests cannot share. `tests/README.md` lists them.
     #[track_caller]
     pub(crate) fn begin(&mut self, mut command: Command, arguments: &[&str]) {
         assert!(self.process.is_none(), "the cluster is already running");
         command.args(arguments);
-        // A test must not depend on whether the machine has Docker.
-        if matches!(arguments.first(), Some(&("up" | "join"))) && !arguments.contains(&"--docker") {
-            command.args(["--docker", "off"]);
-        }
-        if matches!(arguments.first(), Some(&("up" | "join")))
-            && !arguments.contains(&"--host-network")
-        {
-            command.args(["--host-network", "off"]);
+        if matches!(arguments.first(), Some(&("up" | "join"))) {
+            // By default, every member would use the machine's one Engine, if it has one. A test
+            // that wants it must declare that, so that it behaves alike on every machine.
+            if !arguments.contains(&"--docker") {
+                command.args(["--docker", "off"]);
+            }
+            // Only one process in a network namespace can route the cluster's addresses. In the
+            // machine's own, it would also take the connections to other tests' containers.
+            if !arguments.contains(&"--host-network") && !Hosts::is_on_a_host(&command) {
+                command.args(["--host-network", "off"]);
+            }
         }
         command.arg("--kubeconfig").arg(self.kubeconfig());
         if self.memory {

@@ -107,6 +107,12 @@ impl Hosts {
         within(&self.names[host], program)
     }
 
+    /// Returns whether a command comes from [`Self::on`], and so cannot change the machine's own
+    /// network.
+    pub(super) fn is_on_a_host(command: &Command) -> bool {
+        command.get_program() == "ip" && command.get_args().take(2).eq(["netns", "exec"])
+    }
+
     /// Runs kubectl or another command with a cluster's kubeconfig on the hub, which can reach
     /// every host.
     pub(crate) fn run(&self, cluster: &Cluster, command: &[&str]) -> CommandOutput {

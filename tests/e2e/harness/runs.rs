@@ -37,7 +37,7 @@ impl RuntimeKind {
         Self::Containers(Containers { machines, image })
     }
 
-    /// Starts three machines that run such pods. A lost machine's pods are evicted after a second.
+    /// Starts three machines that run such pods.
     #[track_caller]
     pub(crate) fn machines(&self) -> [Cluster; 3] {
         let names: [String; 3] = match self {
@@ -53,8 +53,7 @@ impl RuntimeKind {
             "/var/run/docker.sock"
         };
         let of = |machine: usize| ["--name", names[machine].as_str(), "--docker", docker];
-        let first = [&of(0)[..], &["--pod-toleration", "1s"]].concat();
-        machines::three([&first, &of(1), &of(2)])
+        machines::three([&of(0), &of(1), &of(2)])
     }
 
     /// The name of a machine's node.

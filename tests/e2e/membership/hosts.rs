@@ -30,8 +30,6 @@ tests! {
     pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Namespaces, Members(3)],
 }
 
-/// Options that make nodes count as lost within seconds.
-const SHORT_TIMEOUTS: [&str; 4] = ["--node-grace", "4s", "--pod-toleration", "2s"];
 const DEPLOYMENT: &str = include_str!("../../../examples/web/deployment.yaml");
 const CONFIG_MAP: &str = include_str!("../../../examples/web/configmap.yaml");
 const SERVICE: &str = include_str!("../../../examples/web/service.yaml");
@@ -73,11 +71,7 @@ impl Machines {
         let program = hosts.on(0, &crate::harness::program(first.directory()));
         first.run_program(
             program,
-            &[
-                &["up", "--listen", "0.0.0.0:6443", "--name", "host-0"][..],
-                &SHORT_TIMEOUTS,
-            ]
-            .concat(),
+            &["up", "--listen", "0.0.0.0:6443", "--name", "host-0"],
         );
         let output = first.output();
         let join = Advice::at(&output, "To add another machine, run this on it");
@@ -328,7 +322,7 @@ fn machines_that_move_to_another_network_find_each_other() {
         let program = machines
             .hosts
             .on(host, &crate::harness::program(member.directory()));
-        member.begin(program, &[&["up"][..], &SHORT_TIMEOUTS].concat());
+        member.begin(program, &["up"]);
     }
     for member in &mut machines.members {
         member.until_up();

@@ -98,7 +98,7 @@ impl World {
         let mut first = Cluster::not_started();
         let mut second = Cluster::not_started();
         let program = hosts.on(0, &crate::harness::program(first.directory()));
-        let common = |host: usize| ["--host-network", "auto", "--docker", sockets[host].as_str()];
+        let common = |host: usize| ["--docker", sockets[host].as_str()];
         let up = ["up", "--listen", "0.0.0.0:6443", "--name", "host-0"];
         first.run_program(program, &[&up[..], &common(0)].concat());
         let output = first.output();
@@ -304,18 +304,7 @@ fn each_member_of_one_process_keeps_local_traffic_on_its_node() {
     let engine = Engine::new(Some(hosts.name(0)));
     let socket = Docker::at(&engine.host()).socket().to_owned();
     let program = hosts.on(0, &crate::harness::program(cluster.directory()));
-    cluster.run_program(
-        program,
-        &[
-            "up",
-            "--members",
-            "3",
-            "--host-network",
-            "auto",
-            "--docker",
-            &socket,
-        ],
-    );
+    cluster.run_program(program, &["up", "--members", "3", "--docker", &socket]);
     let world = World {
         hosts,
         members: vec![cluster],

@@ -161,15 +161,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     let mut second = Cluster::not_started();
     let program = hosts.on(0, &crate::harness::program(first.directory()));
     hosts.exec(0, &["nft", "add", "table", "inet", "mine"]).ok();
-    let up = [
-        "up",
-        "--listen",
-        "0.0.0.0:6443",
-        "--name",
-        "host-0",
-        "--host-network",
-        "auto",
-    ];
+    let up = ["up", "--listen", "0.0.0.0:6443", "--name", "host-0"];
     first.run_program(program, &up);
     let output = first.output();
     let invitation = output
@@ -177,7 +169,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
         .find(|line| line.trim().starts_with("coracle join"))
         .expect("the output has the join command");
     let mut join: Vec<&str> = invitation.split_whitespace().skip(1).collect();
-    join.extend(["--name", "host-1", "--host-network", "auto"]);
+    join.extend(["--name", "host-1"]);
     second.run_program(
         hosts.on(1, &crate::harness::program(second.directory())),
         &join,
@@ -284,15 +276,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     let program = hosts.on(0, &crate::harness::program(other.directory()));
     other.run_program(
         program,
-        &[
-            "up",
-            "--listen",
-            "0.0.0.0:7443",
-            "--name",
-            "other",
-            "--host-network",
-            "auto",
-        ],
+        &["up", "--listen", "0.0.0.0:7443", "--name", "other"],
     );
     eventually(
         "a second process on the host reports that the network is in use",

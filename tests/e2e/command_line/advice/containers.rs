@@ -175,11 +175,7 @@ impl Guarded {
         let engine = Engine::new(Some(hosts.name(0)));
         let docker = Docker::at(&engine.host());
         let mut cluster = Cluster::not_started();
-        let up = format!(
-            "up --name {} --docker {} --host-network auto",
-            docker.node,
-            docker.socket()
-        );
+        let up = format!("up --name {} --docker {}", docker.node, docker.socket());
         let program = hosts.on(0, &program(cluster.directory()));
         cluster.run_program(program, &up.split(' ').collect::<Vec<_>>());
         let spec = json!({"containers": [{"name": "main", "image": IMAGE}]});

@@ -233,8 +233,8 @@ fn inject(hosts: &Hosts, member: &mut Member, host: usize, fault: Fault) {
 fn heal(hosts: &Hosts, member: &mut Member, host: usize, fault: Fault) {
     match fault {
         Fault::Kill | Fault::PowerCut => {
-            let command = hosts.on(host, &program(member.cluster.directory()));
-            member.cluster.begin(command, &["up"]);
+            let command = program(member.cluster.directory());
+            hosts.inside(host, || member.cluster.begin(command, &["up"]));
         }
         Fault::Freeze => member.cluster.send_signal("CONT"),
         Fault::Partition => hosts.plug(host, true),
