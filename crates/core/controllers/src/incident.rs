@@ -26,12 +26,13 @@ use crate::object::{delete_unchanged, patch, uncached_value_of};
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 const NAME: &str = "incident-controller";
-/// The most incidents of one workload, so that it cannot displace those of all the others.
+/// The most incidents that are kept for one workload, so that it cannot displace those of all other
+/// workloads.
 const PER_WORKLOAD_MAX: usize = 20;
 /// The most incidents of one namespace, which take about 300 KB of the store.
 const PER_NAMESPACE_MAX: usize = 200;
-/// Incidents of this age are not displaced by new ones. When thousands of pods fail together, this
-/// limits the writes.
+/// An incident that is younger than this is not displaced by a new one. This limits the writes when
+/// thousands of pods fail together.
 const PROTECTED_FOR: Duration = Duration::from_mins(1);
 /// The most deleted pods that wait to be recorded.
 const DELETED_MAX: usize = 1024;
@@ -40,7 +41,8 @@ const COUNTED: &str = "coracle.dev/occurrence";
 
 #[derive(Debug, Default)]
 pub(crate) struct IncidentController {
-    /// The last states of deleted pods. A failover deletes a pod right after it has marked it.
+    /// The last states of deleted pods. A failover deletes a pod right after marking it as failed,
+    /// so the pod may be gone from the view before this controller sees the mark.
     deleted: LookupMap<ObjectKey, Object>,
 }
 
@@ -225,7 +227,8 @@ fn prune(view: &View, namespace: &str) -> Vec<Action> {
     }
     events.order_by_key(|event| {
         let value = event.fields(RANK);
-        // A node's restart gives each of its containers an incident, which would hide the crashes.
+        // A node's restart gives each of its containers an incident. Delete those first, so that
+        // they do not displace the crashes.
         let is_routine = Event(&value).reason() == incident::NODE_RESTARTED;
         (is_routine, Reverse(Event(&value).last_timestamp()))
     });

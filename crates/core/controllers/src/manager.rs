@@ -260,8 +260,9 @@ impl Manager {
             .filter(|one| one.is_persistent() && kinds.insert((one.verb, &one.target.resource)));
         self.unreported
             .extend(new_failures.map(|failure| (slot.clone(), failure.clone())));
-        // Retry soon if the key changed or an object was newly rejected. That object comes last
-        // next time, which may make room for another.
+        // Retry soon if the key has changed, or if an object was rejected for the first time. The
+        // next reconcile puts that object last, so a write that did not fit into this batch may get
+        // its turn.
         if self
             .refusals
             .entry(slot.clone())

@@ -1,11 +1,12 @@
 //! Decides whether a pod may move to another node.
 //!
-//! The eviction from a lost node, the failover of a claim, stand-ins, the handover of a stopping
-//! node and rebalancing all move pods. Standby images prepare for that, and `coracle status` and
-//! `coracle down` predict it. They agree because each of them asks this module, and adds no
-//! condition about the pod. They only decide when to act.
+//! Several mechanisms move pods: the eviction from a lost node, the failover of a claim, stand-ins,
+//! the handover of a stopping node, and rebalancing. Standby images prepare for a move, and
+//! `coracle status` and `coracle down` predict one. If each had its own rule, a prediction could
+//! differ from what then happens. So they all ask this module whether a pod may move, and only
+//! decide for themselves when to act.
 //!
-//! [`reason_to_stay`] looks at one pod. [`staying_pods`] also lets the replacements of several pods
+//! [`reason_to_stay`] looks at one pod. [`staying_pods`] looks at several, whose replacements
 //! compete for the room on the other nodes.
 
 mod references;
@@ -47,16 +48,19 @@ pub enum Occasion {
     Suspicion,
     /// The node does not respond. The pod may still be running, and cannot be stopped.
     Loss,
-    /// The node's member stops in good order, and waits for its pods to move.
+    /// The node's member is shutting down gracefully, and waits for its pods to move.
     Stop,
-    /// Another node has returned. Nothing is wrong with the pod, so the move must cost nothing.
+    /// Another node has returned, and could take some of the replicas. Nothing is wrong with the
+    /// pod, so it only moves if that loses no files and no availability.
     Rebalancing,
 }
 
-/// Returns what keeps a pod on its node, however much room the other nodes have.
+/// Returns why a pod must stay on its node even if the other nodes have room, or `None` if it may
+/// move.
 ///
-/// A machine that is only asleep still has its pods. Moving one that gets no working replacement
-/// gains nothing, and costs a restart, the pod or its data.
+/// A machine that seems lost may only be asleep, and then continues with its pods when it wakes up.
+/// Evicting a pod that gets no working replacement therefore gains nothing. At best the pod has to
+/// restart, and at worst the pod or its data is lost.
 pub fn reason_to_stay(view: &View, pod: &Object, occasion: Occasion) -> Option<Stay> {
     let subject = Subject::new(view, pod);
     let reason = subject.data_left_behind();
@@ -64,16 +68,19 @@ pub fn reason_to_stay(view: &View, pod: &Object, occasion: Occasion) -> Option<S
     reason.or_else(|| match occasion {
         Occasion::Suspicion => subject.lack_of_stand_in(),
         Occasion::Rebalancing => subject.cost_of_rebalancing(),
-        // The claim's failover fences the old pod, so nothing has to wait for it.
+        // A replicated claim rejects the old pod's writes once it has failed over, so the
+        // replacement does not have to wait until that pod has stopped.
         Occasion::Loss | Occasion::Stop if subject.is_fenced() => None,
         Occasion::Loss => subject.must_stop_first().or_else(|| subject.toleration()),
         Occasion::Stop => subject.lack_of_handover(),
     })
 }
 
-/// Returns those of `pods` that would get no working replacement, and the pods of other nodes that
-/// a replacement would preempt. `forecast` must be without the node of `pods`, and keeps the
-/// replacements that it places.
+/// Predicts which pods would be left without a working replacement if `pods` left their node.
+///
+/// The result can include pods of other nodes, if a replacement would preempt them. The caller must
+/// have removed the node of `pods` from `forecast`. The replacements that fit are added to
+/// `forecast`, where they take up room in later calls.
 pub fn staying_pods(
     view: &View,
     forecast: &mut Forecast<'_>,
@@ -90,7 +97,8 @@ pub fn staying_pods(
     }
     staying.append(&mut forecast.replace_all(leaving));
 
-    // One node writes to a replicated claim, so it fails over with all of its pods or not at all.
+    // Only one node can write to a replicated claim, so the pods that share a claim must either all
+    // move or all stay.
     let mut users: BTreeMap<ObjectKey, Vec<&ObjectKey>> = BTreeMap::new();
     for pod in pods {
         for volume in data_of(view, pod).lasting() {
@@ -99,7 +107,8 @@ pub fn staying_pods(
             }
         }
     }
-    // A pod that stays for one claim also keeps its other claims.
+    // A pod that stays because of one claim keeps its other claims on the node too, and with them
+    // their pods. Repeat until no further claim is affected.
     while let Some(claim) = users
         .iter()
         .find(|(_, pods)| pods.iter().any(|pod| staying.contains_key(*pod)))
@@ -113,7 +122,7 @@ pub fn staying_pods(
     staying
 }
 
-/// Returns the cluster without this node, and without the members that are down already.
+/// Returns a forecast of the cluster without `node`, and without the members that are already down.
 pub(crate) fn forecast_without<'a>(view: &'a View, node: &str) -> Forecast<'a> {
     let mut forecast = Forecast::new(view).without(node);
     for key in view.list(&NODES, None).map(|other| other.key()) {
@@ -125,8 +134,11 @@ pub(crate) fn forecast_without<'a>(view: &'a View, node: &str) -> Forecast<'a> {
     forecast
 }
 
-/// Whether a deleted pod is on a lost member, and may be replaced while it still runs there. Only
-/// its node could confirm that it has stopped, so nothing should wait for that.
+/// Whether a deleted pod is on a lost member, and may be replaced although it might still be
+/// running there.
+///
+/// A deleted pod normally remains until its node confirms that it has stopped. A lost node cannot
+/// do that, so a controller that waited for the pod would wait until the machine returns.
 pub(crate) fn is_given_up(view: &View, pod: &Object) -> bool {
     let is_lost = |node: Arc<NodeHealth>| node.is_down_member() && node.evicts;
     if pod.key().resource != PODS
@@ -148,7 +160,8 @@ pub fn is_bound_to_data(view: &View, pod: &Object) -> bool {
     Subject::new(view, pod).data_left_behind().is_some()
 }
 
-/// Whether a pod has neither been deleted nor finished, so that its node's loss concerns it.
+/// Whether a pod has neither been deleted nor finished. Only such a pod has to move when its node
+/// is lost.
 pub fn is_active(pod: &Object) -> bool {
     !pod.is_terminating() && !is_terminal(pod.attribute("status.phase"))
 }
@@ -209,13 +222,18 @@ impl<'a> Subject<'a> {
         }
     }
 
+    /// Whether the pod uses a replicated claim. After a failover, such a claim rejects the writes
+    /// of the old node, which is called fencing.
     fn is_fenced(&self) -> bool {
         let mut volumes = self.data.lasting();
         volumes.any(|volume| volume.place == Place::Replicated)
     }
 
+    /// Returns the first volume whose data a replacement on another node could not reach, or could
+    /// not write to safely.
     fn data_left_behind(&self) -> Option<Stay> {
-        // A pod can be bound to a dead node that still looks ready. It has written nothing there.
+        // The scheduler can bind a pod to a dead node that still looks ready. Such a pod has never
+        // started, so it has written no data there.
         let is_pending = self.pod.attribute("status.phase") == "Pending";
         if is_pending && Pod(&self.value).status().start_time().is_none() {
             return None;
@@ -236,7 +254,8 @@ impl<'a> Subject<'a> {
         })
     }
 
-    /// Whether a local claim has been moved or restored to another node, where the pod should follow.
+    /// Whether a local claim is no longer on the pod's node, because it was moved or restored to
+    /// another one. The pod then has to move in order to reach its data.
     fn is_on_another_node(&self, claim: &ObjectKey) -> bool {
         let claim = self.view.typed::<Value>(claim);
         let key = claim.and_then(|claim| PersistentVolumeClaim(&claim).volume_key());
@@ -247,7 +266,8 @@ impl<'a> Subject<'a> {
         })
     }
 
-    /// Returns why no pod would be created for another node, or why that one could not start.
+    /// Returns why the pod's controller would create no replacement for another node, or why the
+    /// replacement could not start.
     fn lack_of_replacement(&self) -> Option<Stay> {
         let Some(owner) = controller_of(self.view, self.pod) else {
             return Some(Stay::NoController);
@@ -270,6 +290,9 @@ impl<'a> Subject<'a> {
         owner.is_some_and(|owner| owner.kind == kind)
     }
 
+    /// Returns a reason if the controller replaces the pod only after it has stopped, which a lost
+    /// node cannot confirm. That applies to a StatefulSet, and to a Job with
+    /// `podReplacementPolicy: Failed`.
     fn must_stop_first(&self) -> Option<Stay> {
         let waits_for_exit = |job: &Object| {
             Job(&uncached_value_of(job)).spec().pod_replacement_policy() == Some("Failed")
@@ -280,7 +303,8 @@ impl<'a> Subject<'a> {
         waits.then_some(Stay::MustStopFirst)
     }
 
-    /// Returns a toleration that keeps the pod on a lost node for longer than the defaults do.
+    /// Returns a reason if the pod tolerates a lost node for longer than the default, which means
+    /// that its author wants it to stay there.
     fn toleration(&self) -> Option<Stay> {
         let taint = Taint {
             key: UNREACHABLE.into(),
@@ -298,6 +322,8 @@ impl<'a> Subject<'a> {
         (time > default).then_some(Stay::LongToleration(time))
     }
 
+    /// Returns why the pod cannot get a stand-in. A stand-in runs at the same time as the pod, so
+    /// the two must not share data, and the workload and the quotas must allow an extra pod.
     fn lack_of_stand_in(&self) -> Option<Stay> {
         if self.data.place() != Place::Nowhere {
             return Some(Stay::HasFiles);
@@ -310,11 +336,13 @@ impl<'a> Subject<'a> {
             .or_else(|| (!has_quota_for_another(self.view, self.pod)).then_some(Stay::Quota))
     }
 
+    /// Returns why the pod cannot be replaced ahead of its node's shutdown.
     fn lack_of_handover(&self) -> Option<Stay> {
         if self.toleration() == Some(Stay::NeverEvicted) {
             return Some(Stay::NeverEvicted);
         }
-        // A Job would count a failure, and what a custom controller would do is unknown.
+        // A Job would count the deleted pod as a failure, and we cannot know how a custom
+        // controller would react.
         let kinds = [REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS];
         let owner = controller_of(self.view, self.pod);
         let is_replica = owner.is_some_and(|owner| kinds.contains(&owner.key().resource));
@@ -324,13 +352,15 @@ impl<'a> Subject<'a> {
             .then_some(Stay::NotHandedOver)
     }
 
+    /// Returns what could be lost by moving a healthy pod only to spread the replicas.
     fn cost_of_rebalancing(&self) -> Option<Stay> {
         let view = self.view;
         if self.data != PodData::default() {
             return Some(Stay::HasFiles);
         }
-        // Only a Deployment keeps a set's template as it is. The replacement in any other set could
-        // roll out a change that nobody has asked for yet.
+        // The template of a Deployment's ReplicaSet does not change, so the replacement is like the
+        // old pod. The template of any other set may have been edited since the pod was created,
+        // and the replacement would then roll out that change unasked.
         let is_running_deployment = |owner: &Object| {
             owner.key().resource == DEPLOYMENTS
                 && !Workload(&uncached_value_of(owner)).spec().paused()
@@ -342,6 +372,7 @@ impl<'a> Subject<'a> {
         if !controller_of(view, self.pod).is_some_and(may_surge) {
             return Some(Stay::NoSurge);
         }
+        // A budget whose status is older than its spec may allow fewer disruptions than it says.
         let forbids = |budget: &Arc<Object>| {
             let value = budget.value(None);
             let status = PodDisruptionBudget(&value).status();

@@ -42,9 +42,11 @@ const STARTUP_GRACE: Duration = Duration::from_mins(1);
 /// A check that runs this late indicates a busy leader, which may not have processed its heartbeats
 /// either.
 const LATE: Duration = Duration::from_secs(2);
-/// How often a node that is suspect, or about to be, is checked. A heartbeat starts no reconcile.
+/// How often a node that is suspect, or about to be, is checked. The controller has to poll,
+/// because a heartbeat does not trigger a reconcile.
 const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A node becomes suspect after no less than one part in this many of a configured grace period.
+/// If the user has configured a grace period, a node must be silent for at least that period
+/// divided by this number before it becomes suspect.
 const SUSPICIONS_PER_GRACE: u32 = 4;
 /// The interval between node evictions (0.1 nodes per second). A large cluster with more than half
 /// of its nodes unhealthy uses the longer interval (0.01).
@@ -91,15 +93,16 @@ pub(crate) struct NodeLifecycleController {
     last_heartbeat: BTreeMap<String, Instant>,
     /// The default grace period of each node that declares [`FEATURE_FAST_FAILOVER`].
     fast: BTreeMap<String, Duration>,
-    /// The silences of those nodes.
+    /// How long each node in `fast` has been silent.
     silences: Silences,
     /// Each node's Ready condition at the last reconcile.
     ready: BTreeMap<String, String>,
-    /// The revision at which each node was ready and needed no action.
+    /// The revision at which each node was last found ready and in need of no action. While the
+    /// node keeps that revision, only its heartbeats have to be checked.
     healthy: LookupMap<Arc<str>, Revision>,
-    /// Nodes whose registration was reported.
+    /// The nodes for which the Event `RegisteredNode` has been recorded, with their UIDs.
     registered: LookupMap<String, Option<Uid>>,
-    /// When the next node may be evicted.
+    /// The earliest time at which another node may get a `NoExecute` taint.
     next_eviction: Instant,
     /// When each node should next be checked for missed heartbeats.
     due: LookupMap<Arc<str>, Instant>,
@@ -177,7 +180,8 @@ impl Controller for NodeLifecycleController {
             self.silences.heard(name, context.now.mono);
         }
         if has_become_fast && self.fast.len() == 2 {
-            // The other node has been alone, and learns only now that it must send more heartbeats.
+            // A cluster's only node sends few heartbeats. It learns only now that it has a peer and
+            // must send more, so restart its grace period.
             for other in self.fast.keys() {
                 self.last_heartbeat.insert(other.clone(), context.now.mono);
             }
@@ -222,7 +226,8 @@ impl Controller for NodeLifecycleController {
         }
         let (evict, wait) = self.may_evict(context, node);
         let suspect_in = self.time_to_suspicion(context, object);
-        // A node that is not ready has its taint for that reason.
+        // Suspicion only applies to a ready node. Any other node is already tainted because of its
+        // `Ready` condition.
         let suspect_in = suspect_in.filter(|_| ready == "True");
         let is_suspect = suspect_in == Some(Duration::ZERO);
         let mut changes = json!({});
@@ -265,7 +270,7 @@ impl Controller for NodeLifecycleController {
     }
 }
 
-/// Returns when to look again at a node that becomes suspect after this time.
+/// Returns how long to wait before checking a node that becomes suspect in `suspect_in`.
 fn next_check(suspect_in: Option<Duration>) -> Option<Duration> {
     suspect_in.map(|left| left.max(SUSPECT_CHECK_INTERVAL))
 }
@@ -328,7 +333,8 @@ fn mark_unknown(
 }
 
 impl NodeLifecycleController {
-    /// Updates [`Self::fast`], and returns whether the node is new there.
+    /// Records in [`Self::fast`] whether the node declares fast failover. Returns `true` if it does
+    /// and was not recorded before.
     fn note_features(&mut self, node: &Object, value: &Value) -> bool {
         let name: &str = &node.key().name;
         if !is_declared(value, FEATURE_FAST_FAILOVER) {
@@ -344,8 +350,8 @@ impl NodeLifecycleController {
         self.fast.insert(name.to_owned(), grace).is_none()
     }
 
-    /// Returns how much longer a node may be silent before it is suspect, which is zero if it is.
-    /// Returns `None` if it cannot become suspect.
+    /// Returns how much longer a node may be silent before it becomes suspect. The result is zero
+    /// if the node is already suspect, and `None` if it cannot become so.
     fn time_to_suspicion(&self, context: Context<'_>, node: &Object) -> Option<Duration> {
         let silence = self.silences.of(&node.key().name, context.now.mono)?;
         // A cluster's only node sends few heartbeats, and nothing could take over from it.
@@ -362,7 +368,11 @@ impl NodeLifecycleController {
         Some(default.max(configured).saturating_sub(silence))
     }
 
-    /// Returns how long a node may be silent.
+    /// Returns how long a node may be silent before its conditions are set to `Unknown`.
+    ///
+    /// A node with fast failover gets a short period, unless the user has configured one. But
+    /// silence can also mean that the leader is the one with the problem, so the period depends on
+    /// how many such nodes the leader has heard from recently.
     fn grace(&self, context: Context<'_>, name: &str) -> Duration {
         let settings = context.view.settings();
         let (Some(&short), None) = (self.fast.get(name), settings.node_grace_seconds) else {
@@ -376,10 +386,12 @@ impl NodeLifecycleController {
         };
         let heard = self.fast.keys().filter(|node| silence(node) <= LATE);
         match heard.take(2).count() {
-            // The node is alone, or the leader's machine is overloaded. Wait for another period.
+            // The leader hears no node, not even its own. Either the node is alone, or the leader's
+            // machine is overloaded. Keep extending the period, up to that of an ordinary node.
             0 => settings.node_grace().min(silence(name) + short),
-            // The leader may be cut off. Its peers must then be lost together, or a worker would
-            // get the pods of a full member.
+            // The leader hears only one node, so it may be cut off from all others. Give them all
+            // the longest period. Otherwise a full member would be lost first, and its pods would
+            // move to a worker that is just as unreachable.
             1 => self.fast.values().copied().max().unwrap_or(short),
             _ => short,
         }

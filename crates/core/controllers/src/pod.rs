@@ -205,7 +205,7 @@ pub(crate) struct PodEntry {
     pub(crate) pod: Arc<Pod>,
 }
 
-/// What the extra pod of a move is for.
+/// The purpose of the extra pod that a ReplicaSet creates for a moving pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Move {
     /// The old pod is deleted once the extra one is available.
@@ -251,7 +251,8 @@ impl PodEntry {
         self.pod.available_at(min_ready).is_some_and(|at| at <= now)
     }
 
-    /// Returns why the pod's set keeps an extra pod for it, if it is active.
+    /// Returns the kind of move that the pod is marked for, or `None` if it has no mark or is no
+    /// longer active.
     fn pending_move(&self) -> Option<Move> {
         let mark = self.pod.metadata.annotations.get(MOVING_ANNOTATION)?;
         Move::of_mark(mark, self.uid()?).filter(|_| self.is_active())

@@ -47,7 +47,7 @@ pub(crate) struct Cohort {
     pub(crate) moving: usize,
     /// The number of active pods that are ready.
     pub(crate) ready: usize,
-    /// The same pods, counted by the time at which they became ready.
+    /// The ready pods, counted by the time at which they became ready.
     ready_since: BTreeMap<Option<Timestamp>, usize>,
     failed: BTreeSet<NameKey>,
 }

@@ -115,7 +115,7 @@ impl Queue {
             self.ready.push_back(next);
         } else {
             share.in_queue -= 1;
-            // Free the room that a burst has left.
+            // Free the memory that the backlog needed during a burst.
             share.backlog.shrink_to(SHARE_MAX);
         }
         // The reconcile will request the delayed wake-up again if it still needs it.

@@ -92,8 +92,9 @@ struct Refused {
     /// The round of the last attempt.
     round: u64,
     code: u16,
-    /// The first message with that code. A condition that quoted every new message would trigger
-    /// its controller endlessly.
+    /// The first message that came with `code`. Later messages are ignored: a controller may copy
+    /// the message into a condition, and each changed condition would trigger another reconcile and
+    /// another rejection.
     message: String,
 }
 

@@ -37,7 +37,8 @@ pub(crate) fn allowed_surge(view: &View, set: &Object) -> usize {
     }
 }
 
-/// Asks a pod's ReplicaSet for an extra pod.
+/// Marks a pod as moving, which makes its ReplicaSet create an extra pod, and records an Event with
+/// the `cause`.
 fn begin_move(pod: &Object, kind: Move, cause: &str) -> [Action; 2] {
     let uid = pod.metadata().uid.as_ref();
     let mark = uid.map(|uid| format!("{uid}{}", kind.suffix()));
@@ -61,7 +62,7 @@ fn replicas_of(workload: &Object) -> usize {
     usize::try_from(replicas.unwrap_or(1)).unwrap_or(0)
 }
 
-/// Sums one count over the pods of a controller.
+/// Returns the sum of `count` over all cohorts of the pods that `owner` controls.
 fn count_pods(context: Context<'_>, owner: &Object, count: fn(&Cohort) -> usize) -> usize {
     let cohorts = context.pods.controlled_by(owner).into_iter();
     cohorts.map(|(_, cohort)| count(cohort)).sum()

@@ -62,7 +62,8 @@ impl AddressPool {
     /// Allocates a free address, or returns `None` if the pool is exhausted.
     pub(crate) fn take(&mut self) -> Option<IpAddr> {
         let span = self.size();
-        // A full pool is asked again for every pod that gets an overflow address.
+        // Avoid scanning a full pool. It is still tried first for every pod that ends up with an
+        // overflow address.
         if self.taken.len() >= span as usize {
             return None;
         }

@@ -37,8 +37,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between checkpoints, per pod. A checkpoint contains all pods, so without this a
 /// full node would do little else.
 const CHECKPOINT_INTERVAL_PER_POD: Duration = Duration::from_millis(1);
-/// The number of pods up to which each new one waits for a checkpoint. Beyond it, a checkpoint for
-/// each would slow their starts too much.
+/// Up to this number of pods on the node, a new pod is written to a checkpoint before it starts. A
+/// checkpoint contains all pods, so on a fuller node that would slow down the starts too much.
 const RECORDED_AT_ONCE_PODS_MAX: usize = 250;
 
 /// The agent of one node, which plays the role of the kubelet.
@@ -51,7 +51,8 @@ pub struct NodeAgent {
     eviction: Eviction,
     usage: BTreeMap<String, Usage>,
     begun: bool,
-    /// Whether the node is the only one, so that it never starts without its API server.
+    /// Whether this is the cluster's only node. Its API server then needs no other member, so the
+    /// agent never has to start without it.
     is_alone: bool,
     next_heartbeat: Instant,
     heartbeat_interval: Duration,
@@ -139,7 +140,8 @@ impl NodeAgent {
             out: &mut out,
         };
         self.pods.advance(&mut context);
-        // If the process is killed, the next agent must know why these pods have exited.
+        // The shutdown has just signaled pods to stop. Record that at once: if this process is
+        // killed, the next agent must know why they have exited.
         if self.pods.shutdown.take_has_signaled() && context.shared.config.checkpoints {
             self.checkpoint_due = Some(now.mono);
         }
@@ -189,7 +191,8 @@ impl NodeAgent {
         self.pods.shutdown.is_done()
     }
 
-    /// Returns which of those pods remain, and which have lost their chance to save.
+    /// Returns which of the pods that the shutdown terminates are still running, and which could
+    /// not save their data.
     pub fn shutdown_progress(&self) -> shutdown::ShutdownProgress {
         self.pods.shutdown.progress()
     }
@@ -199,7 +202,8 @@ impl NodeAgent {
     pub fn final_checkpoint(&self, now: Now) -> Option<Checkpoint> {
         let mut checkpoint = (self.shared.config.checkpoints && self.pods.has_begun())
             .then(|| self.pods.checkpoint(now, &self.shared))?;
-        // These containers never started.
+        // These containers were still waiting for a checkpoint, so they never started, and the next
+        // agent must not assume that they did.
         for id in self
             .shared
             .unsaved
@@ -368,8 +372,9 @@ impl NodeAgent {
             WatchEvent::Bookmark(_) => return,
         };
         if *resource == PODS {
-            // Someone's write succeeded, so retry the Node's status now. That write may have marked
-            // a pod as not ready, and the pod then has to wait for the Node.
+            // A pod has changed, so the API server is accepting writes again, and the Node's status
+            // can be retried now. This is urgent if the change marked the pod as not ready, because
+            // the pod cannot correct that until the Node is Ready.
             if context.shared.is_unready {
                 self.node.retry_now();
             }
@@ -463,15 +468,19 @@ impl NodeAgent {
         self.checkpoint_due.get_or_insert(earliest.max(now.mono));
     }
 
-    /// A member that starts without a majority runs the pods of its checkpoint, and routes clients
-    /// by the state in its log. So a pod must be in the checkpoint before it can be an endpoint.
+    /// Returns whether a new pod must be written to a checkpoint before it starts.
+    ///
+    /// A member that restarts without a majority runs the pods in its checkpoint, but routes
+    /// clients to the endpoints in its log. If a pod were an endpoint without being in the
+    /// checkpoint, clients would be sent to a pod that does not run.
     fn records_new_pods(&self) -> bool {
         let has_peers = self.shared.config.fast_failover && !self.is_alone;
         has_peers && self.pods.count() <= RECORDED_AT_ONCE_PODS_MAX
     }
 
     fn may_checkpoint(&self) -> bool {
-        // Encoding thousands of pods would delay the first calls after a restart.
+        // Right after a restart, encoding thousands of pods would delay the first calls to them. So
+        // put the checkpoint off, unless a container is waiting for it.
         let can_wait = self.pods.has_just_queued_restarts() && self.shared.unsaved.is_empty();
         self.pods.has_begun() && self.saving.is_none() && !can_wait
     }

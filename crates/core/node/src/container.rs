@@ -171,8 +171,8 @@ pub(crate) struct Container {
     ready_at: Option<Instant>,
     /// Whether the runtime has seen the container listening.
     listens: bool,
-    /// The ports that the latest instance has on the loopback interface alone. They outlast its
-    /// exit, which they may explain.
+    /// The ports on which the latest instance listens only at a loopback address. They are kept
+    /// after its exit, because they may explain the exit.
     pub(crate) loopback_ports: Vec<u16>,
     /// The latest instance's last report of its load.
     overload: Option<Overload>,
@@ -192,7 +192,8 @@ pub(crate) struct Container {
     crash_loop: CrashLoop,
     probers: Vec<Prober>,
     stop: Option<Stop>,
-    /// The instance that an earlier agent told to stop, in a shutdown that it did not finish.
+    /// The instance that an earlier agent told to stop, if that agent ended before its shutdown was
+    /// complete.
     interrupted: Option<u32>,
     post_start: Option<PostStart>,
 }

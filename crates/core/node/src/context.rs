@@ -34,7 +34,8 @@ pub(crate) struct Shared {
     /// The types of the Node's pressure conditions that are true, each with the amounts that caused it.
     pub(crate) pressure: BTreeMap<&'static str, String>,
     pub(crate) objects: Objects,
-    /// The history that the revisions of the objects and pods belong to, once it is known.
+    /// The last [`Input::Incarnation`](crate::Input::Incarnation), if any. Revisions can only be
+    /// compared within one incarnation of the cluster.
     pub(crate) incarnation: Option<String>,
     /// Whether no other input is waiting, so that accumulated status changes can be sent.
     pub(crate) quiet: bool,
@@ -42,7 +43,7 @@ pub(crate) struct Shared {
     pub(crate) is_returning: bool,
     /// Whether the API server shows the Node as not Ready.
     pub(crate) is_unready: bool,
-    /// Whether a new pod starts only once a checkpoint has it.
+    /// Whether a new pod must be written to a checkpoint before it starts.
     pub(crate) records_new_pods: bool,
     pub(crate) addresses: Addresses,
     /// Pending pulls, limited by the number of containers that wait for them.
@@ -59,7 +60,8 @@ pub(crate) struct Shared {
 }
 
 /// A pending pull. Containers share it if their namespace, image, policy, credentials and runtime
-/// match. Across namespaces, one would wait in the other's queue.
+/// match. Namespaces do not share pulls, because a pod would then have to wait in another
+/// namespace's queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Pull {
     owner: Owner,
@@ -137,7 +139,8 @@ impl Context<'_> {
         id
     }
 
-    /// Removes a pod from the pulls that it no longer awaits, and cancels those that nobody does.
+    /// Removes a pod from the pulls that it no longer waits for, and cancels each pull that no pod
+    /// waits for anymore.
     pub(crate) fn leave_pulls(&mut self, pod: &Uid, awaits: impl Fn(PullId) -> bool) {
         self.shared.pulls.retain(|id, pull| {
             if pull.pods.contains(pod) && !awaits(*id) {

@@ -52,12 +52,13 @@ pub enum Input {
     /// The image with this canonical name was imported or has a new copy. Containers that are
     /// waiting for it retry their pull immediately.
     ImageChanged(String),
-    /// A call is waiting for this pod. After a restart of the node, it goes before the others.
+    /// A call is waiting for this pod. If the pod is queued to start after a restart of the node,
+    /// it skips the queue.
     PodCalled(Uid),
     /// The driver is about to pause this pod for a backup. Until [`Input::Resumed`], the agent does
     /// not probe, start or stop its containers, and its grace period does not run.
     Paused(Uid),
-    /// The pod runs again.
+    /// The pause that [`Input::Paused`] announced is over.
     Resumed(Uid),
     /// The machine slept, or its wall clock was set.
     ClockJumped,
@@ -70,15 +71,16 @@ pub enum Input {
     /// A measurement of the machine, expected at least every two seconds. A node that receives none
     /// is never under pressure.
     Measured(Measurements),
-    /// The node stops soon, while others keep running. The agent says so in the Node's status, so
-    /// that the cluster moves its pods.
+    /// The node is about to stop, while other nodes keep running. The agent reports this in the
+    /// Node's status, so that the cluster moves the node's pods.
     AnnounceStop,
     /// The node is about to stop. The agent terminates the pods of this scope, and admits no more
     /// pods. Keep stepping it, and keep the volumes and the network available, until
     /// [`crate::NodeAgent::has_stopped_pods`]. Send a scope with data before [`ShutdownScope::All`].
     Shutdown(ShutdownScope),
-    /// The Compose services that pods on other nodes still need. A shutdown signals none of them
-    /// until a later set lacks it, or [`coracle_api::workload::shutdown::HOLD_TIME`] has passed.
+    /// The Compose services that pods on other nodes still need. A shutdown does not stop the pods
+    /// of such a service until a later input omits it, or
+    /// [`coracle_api::workload::shutdown::HOLD_TIME`] has passed.
     HoldServices(BTreeSet<ServiceName>),
     /// Time has passed. Send this at [`crate::NodeAgent::next_wakeup`], and once right after
     /// creating the agent.

@@ -40,8 +40,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// How long a node that was unreachable waits for its deleted pods to terminate. Its other pods
 /// stay unready in the meantime.
 const RETURN_WAIT: Duration = Duration::from_mins(1);
-/// A step that is this late during that wait indicates that the process was paused. The watch is
-/// then behind again, so the wait starts over.
+/// If the agent is stepped this late during [`RETURN_WAIT`], its process was probably paused. The
+/// watch may then have missed more deletions, so the wait starts over.
 const LATE: Duration = Duration::from_secs(2);
 
 /// The maximum number of container images that a node publishes. Each name is under 512 bytes.
@@ -136,7 +136,8 @@ pub(crate) struct NodeReport {
     returning: Option<Returning>,
     /// Whether the node has begun an orderly stop.
     is_stopping: bool,
-    /// Whether the API says so, which it may do from before the node's start.
+    /// Whether the Node in the API is marked as stopping. The mark may be left over from before
+    /// this agent started.
     is_observed_stopping: bool,
     /// The health of each external runtime: its version, or why it is unavailable.
     runtimes: BTreeMap<RuntimeKind, Result<String, RuntimeError>>,
@@ -144,12 +145,14 @@ pub(crate) struct NodeReport {
     fuse: Option<Result<(), RuntimeError>>,
     /// Whether `runtimes` or `fuse` has changed since the status was last sent.
     has_runtime_news: bool,
-    /// Whether the Node still reports failing containers, although it now runs without an Engine.
+    /// Whether the Node still has a condition about a failing container runtime, although the node
+    /// now runs without Docker Engine.
     has_obsolete_failure: bool,
     /// The patch that aligns `allocatable` with `capacity` for extended resources that clients
     /// advertise.
     advertised: BTreeMap<String, Value>,
-    /// The part of the status that a followed Node still lacks, or null.
+    /// The status fields that are missing from a Node that the agent [follows](NodeConfig::follow),
+    /// or null if none are.
     unstated: Value,
     /// Whether the Node's labels or annotations need another update.
     has_new_metadata: bool,
@@ -166,12 +169,14 @@ enum Sent {
     Status {
         ready: bool,
     },
-    /// Any of these, with an effect that a recovery may have undone.
+    /// A write that was sent before the cluster was recovered. The recovery may have undone it, so
+    /// its response is ignored.
     BeforeRecovery,
 }
 
-/// The wait of a node whose Ready condition is `Unknown`. The control plane may have replaced its
-/// pods, and those must terminate first.
+/// The state of a node that has reconnected while its Ready condition is `Unknown`. The control
+/// plane may have deleted and replaced some of its pods, and the node waits for those to terminate
+/// before it reports Ready.
 #[derive(Debug)]
 struct Returning {
     /// The revision of the agent's first write after it reconnected. Once the watch reaches it, all
@@ -368,8 +373,9 @@ impl NodeReport {
         }
     }
 
-    /// Ends the wait after an outage, because the API server takes writes again. No pod is ready
-    /// before its Node is.
+    /// Skips the rest of a backoff that an outage of the API server caused, because the server
+    /// accepts writes again. No pod can be ready until its Node is, so the wait would delay them
+    /// all.
     pub(crate) fn retry_now(&mut self) {
         if self.waits_for_server {
             self.retry = None;
@@ -433,7 +439,8 @@ impl NodeReport {
         } else {
             returning.deadline
         };
-        // Pod events arrive after the Node's, so only a tick shows that all of them are in.
+        // The watch delivers pod events after the Node's. A tick means that no input is waiting, so
+        // only then have all deletions been seen.
         if returning.wakeup <= context.now.mono && context.shared.quiet {
             self.returning = None;
             self.send_status(ready, context);
@@ -880,7 +887,8 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
     } else if !report.is_observed(READY, "True") {
         conditions.push(condition(READY, "True", reason, message));
     } else if report.is_observed_stopping != report.is_stopping {
-        // A repeated `True` could overwrite an `Unknown` that the watch has not delivered yet.
+        // Leave out the status. Repeating `True` could overwrite an `Unknown` that the watch has
+        // not delivered yet.
         conditions.push(json!({"type": READY, "reason": reason, "message": message}));
     }
     let mut status = json!({

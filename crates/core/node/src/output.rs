@@ -34,8 +34,8 @@ pub enum Output {
     Event(EventRecord),
     /// The node is alive.
     Heartbeat(Heartbeat),
-    /// A heartbeat without usage, which is too costly to measure at the rate of
-    /// [`crate::NodeConfig::fast_failover`].
+    /// A heartbeat without usage figures, for [`crate::NodeConfig::fast_failover`]. These
+    /// heartbeats are too frequent to measure the usage for each.
     Alive,
     /// The agent has compared its first listing with the runtime's containers. For each pod whose
     /// status is outdated, this names one instance that the status shows as running although it has

@@ -88,7 +88,7 @@ pub(crate) struct PodWorker {
     step: Step,
     /// The sandbox's runtime, once chosen.
     runtime: Option<RuntimeKind>,
-    /// The runtime of all containers, if the pod cannot mix runtimes.
+    /// The runtime that every container must use, or `None` if each container's image decides.
     only: Option<RuntimeKind>,
     /// `status.podIP`, which stays in the status after the address has been released.
     address: Option<IpAddr>,
@@ -101,13 +101,14 @@ pub(crate) struct PodWorker {
     references: Box<[ObjectKey]>,
     /// The claims and the paths to which the pod writes.
     written: Box<[Source]>,
-    /// Whether another pod is still exiting on one of those, so that no container may start.
+    /// Whether another pod that writes to one of the `written` sources is still exiting. No
+    /// container may start until it has exited.
     has_predecessor: bool,
     /// Whether the pod has disk limits that its runtime is not known to enforce.
     has_storage_limits: bool,
     /// Whether an Event has reported that some of the pod's files cannot be measured.
     has_unmeasured_files: bool,
-    /// Since when the driver has paused the pod.
+    /// When the driver paused the pod, or `None` if it is not paused.
     paused_at: Option<Instant>,
     has_readiness_gates: bool,
     /// Whether an object that the pod references has changed.
@@ -120,7 +121,8 @@ pub(crate) struct PodWorker {
     deleting: bool,
     /// Whether the pod no longer exists in the API.
     gone: bool,
-    /// The pod as it was before the node's shutdown terminated it.
+    /// The pod's checkpoint from just before the node's shutdown stopped it. This is saved in place
+    /// of the current state, so that the next agent runs the pod again.
     before_shutdown: Option<Box<PodCheckpoint>>,
     /// Whether a container has exited because the node killed it.
     was_killed: bool,
@@ -230,6 +232,8 @@ impl PodWorker {
         !self.gone && self.step != Step::Terminated
     }
 
+    /// Rebuilds the state of a pod that may have run under an earlier agent, from its checkpoint,
+    /// its status in the API and the containers that the runtime still has.
     fn restore(
         &mut self,
         saved: Option<PodCheckpoint>,
@@ -324,7 +328,8 @@ impl PodWorker {
         self.step == Step::Preparing
     }
 
-    /// Returns whether this is a pod of libraries that was running until the node restarted.
+    /// Returns whether the pod has only library containers, and was running until the node
+    /// restarted. Such pods queue for their restart, instead of all starting at once.
     pub(crate) fn is_lost_library(&self) -> bool {
         self.is_preparing() && self.pod.has_only_libraries() && self.outdated_instance().is_some()
     }
@@ -352,8 +357,8 @@ impl PodWorker {
         if let Some(before) = self.before_shutdown.as_deref().filter(|_| !self.gone) {
             return Some(before.clone());
         }
-        // Until the API server has the final phase, only the checkpoint keeps the next agent from
-        // running the pod again.
+        // A pod that has ended stays in the checkpoint until the API server has its final phase.
+        // Otherwise the next agent would not know that the pod has run, and would run it again.
         let must_stay =
             || self.containers.iter().any(Container::has_recorded_start) && !self.pod.is_terminal();
         if self.gone || (self.step == Step::Terminated && !must_stay()) {
@@ -398,7 +403,8 @@ impl PodWorker {
         let containers = advanced.filter_map(Container::next_wakeup).min();
         let begins = matches!(self.step, Step::Preparing | Step::Running);
         let stopping = match self.step {
-            // Stopping containers have their own timers. Sidecars wait for their turn.
+            // A container that is stopping has its own timer. This one is for the sidecars, which
+            // are stopped at the deadline even if other containers are still running.
             Step::Stopping { deadline } if deadline > now.mono => Some(deadline),
             _ => None,
         };
@@ -450,7 +456,8 @@ impl PodWorker {
     pub(crate) fn update(&mut self, pod: Arc<PodView>, context: &mut Context<'_>) {
         let pod = self.resize.hold_back(pod, self.pod.value());
         let before = std::mem::replace(&mut self.pod, Arc::clone(&pod));
-        // A variable from an annotation may complete a `subPathExpr`.
+        // A container may be waiting because its `subPathExpr` uses an empty variable. If that
+        // variable comes from an annotation, a change to the pod's metadata can let it start.
         let is_held = self
             .containers
             .iter()
@@ -458,7 +465,8 @@ impl PodWorker {
         self.objects_changed |=
             (is_held || volume::uses_downward_api(&pod)) && !pod.exposes_same_metadata(&before);
         self.report.compare(pod.revision, pod.status());
-        // Another writer has ended the pod, so its controller is about to replace it.
+        // Someone else has set a final phase. The pod's controller is about to replace it, so its
+        // containers must stop.
         if pod.is_terminal() && matches!(self.step, Step::Preparing | Step::Running) {
             self.begin_stop(pod.grace(), context);
         }
@@ -515,7 +523,8 @@ impl PodWorker {
         if matches!(self.step, Step::Stopping { .. }) {
             self.advance_stopping(context);
         }
-        // The pod has not ended: it runs again, with its files, when the node is back.
+        // A pod that the node's shutdown has stopped runs again when the node is back. So keep its
+        // files, and do not report that it has ended.
         if self.before_shutdown.is_some() {
             return;
         }
@@ -525,7 +534,8 @@ impl PodWorker {
         self.report(context);
     }
 
-    /// Drops the decoded forms of the pod, unless a report or the next probe is about to need them.
+    /// Frees the decoded JSON of the pod and its containers, to save memory while the pod is idle.
+    /// It is kept if a report or the next probe is about to need it.
     pub(crate) fn rest(&mut self) {
         let waits = self.report.is_idle() || self.is_steady();
         if !waits || self.containers.iter().any(Container::is_probed) {
@@ -571,6 +581,8 @@ impl PodWorker {
                 self.initialized |= may_begin;
                 may_begin = self.initialized;
             }
+            // An init container that has already begun continues, even if an earlier sidecar has
+            // exited since.
             let is_in_progress = container.role.is_init() && container.step != ContainerStep::Idle;
             if may_begin || self.initialized || is_in_progress {
                 container.advance(&pod, address, context);
@@ -693,7 +705,8 @@ impl PodWorker {
     /// Handles the pod's disk usage, and evicts the pod if it exceeds a limit.
     pub(crate) fn storage_measured(&mut self, used: &StorageUsage, context: &mut Context<'_>) {
         self.note_measurement(used.error.as_deref(), context);
-        // The runtime fails the pod's writes, so regular measurements would be of no use.
+        // A runtime that enforces the limits itself makes the pod's writes fail, so the node does
+        // not have to keep measuring.
         self.has_storage_limits &= !used.is_enforced;
         if !used.is_enforced
             && matches!(self.step, Step::Preparing | Step::Running)
@@ -894,8 +907,8 @@ impl PodWorker {
         self.warn_of_unreachable_store(context);
     }
 
-    /// Warns if the pod configures the key-value store, but has only Linux containers. That is
-    /// known only once the node has all of its images.
+    /// Warns if the pod has annotations for the key-value store but only Linux containers, which
+    /// cannot use it. The containers' runtimes are known only once the node has all their images.
     fn warn_of_unreachable_store(&self, context: &mut Context<'_>) {
         let mut runtimes = self.containers.iter().map(|container| container.runtime);
         if !runtimes.all(|runtime| runtime == Some(RuntimeKind::Container)) {
@@ -932,7 +945,7 @@ impl PodWorker {
 
     /// Records the ports that listen only on the pod's loopback interface.
     pub(crate) fn loopback_reported(&mut self, id: &ContainerId, ports: Vec<u16>) {
-        // The ports of such a pod are those of the whole machine.
+        // A pod on the host's network would report the ports of every program on the machine.
         if self.pod.spec().host_network() {
             return;
         }

@@ -325,8 +325,8 @@ impl StatusParts<'_> {
         }
     }
 
-    /// Returns the reason and the message of [`OVERLOADED`] for the container that is worst off.
-    /// They have no counts, so that the status changes only when the state does.
+    /// Returns the reason and the message of [`OVERLOADED`] for the most overloaded container. The
+    /// message contains no counts, because each new count would cause a status write.
     fn overload(&self) -> Option<(&'static str, String)> {
         let containers = self.containers.iter();
         let (overload, name) = containers
@@ -365,7 +365,8 @@ impl StatusParts<'_> {
 
     /// Returns whether the pod has failed only because the node lost its containers.
     fn is_lost(&self) -> bool {
-        // When a pod is deleted or evicted, its containers that never started count as lost too.
+        // The containers of a deleted or evicted pod are also marked as lost if they never started.
+        // Such a pod has another cause of failure, so rule it out.
         if !self.is_terminated || self.verdict.is_some() || self.pod.object.is_terminating() {
             return false;
         }

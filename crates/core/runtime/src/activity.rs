@@ -1,5 +1,7 @@
-//! What pods do under virtual time, as it happens: their messages, their calls to disks and stores,
-//! and what a crash takes from them. A simulation aims its faults at these, and reports them.
+//! A live feed of what pods do under virtual time: their messages, their calls to disks and stores,
+//! and the data that they lose in a crash.
+//!
+//! A simulation uses the feed to decide when and where to inject faults, and to write its report.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -18,19 +20,20 @@ pub enum Activity {
     Placed {
         pod: FaultTarget,
         node: String,
-        /// The Pod, its owner, and that one's owner, as far as they exist.
+        /// The Pod, its owner, and the owner's owner, as far as they exist.
         lineage: Vec<Arc<Object>>,
-        /// A name that is the same for the pods that share their databases and buckets.
+        /// Identifies the pod's databases and buckets. Pods that share those have the same value.
         store_scope: String,
     },
-    /// The cluster's trace has got one more entry.
+    /// An entry has been added to the cluster's trace.
     Traced {
         pod: FaultTarget,
         entry: Traced,
     },
-    /// A container restarts after it has exited with 0 unasked, so it was meant to keep running.
+    /// A container exited with 0 without being asked to stop, and is now restarting. The restart
+    /// shows that it was meant to keep running.
     Quit {
-        /// The number of entries that the trace had got before that exit.
+        /// The length of the trace before that exit.
         entry: u64,
     },
     /// A guest has begun to wait for a sync of a volume.
@@ -44,9 +47,9 @@ pub enum Activity {
         pod: FaultTarget,
         is_commit: bool,
     },
-    /// The outcome of such a call is decided, and the guest does not know it yet.
+    /// The outcome of an SQL or key-value call is decided, but the guest has not received it yet.
     Store(StoreCall),
-    /// The guest no longer waits for such a call.
+    /// The guest is no longer waiting for an SQL or key-value call.
     StoreReturned {
         pod: FaultTarget,
     },
@@ -100,7 +103,7 @@ impl StoreCall {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreOutcome {
-    /// It has the start of the result, which may be empty.
+    /// The call succeeded. Holds the start of the result, which may be empty.
     Succeeded(String),
     /// The store has answered with this error, for example because of a constraint.
     Rejected(String),
@@ -110,7 +113,7 @@ pub enum StoreOutcome {
     Canceled,
 }
 
-/// A call that changes or syncs a volume, or another one that has failed.
+/// A guest's call that changes or syncs a volume. Other calls are reported only if they fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskCall {
     pub pod: FaultTarget,
@@ -172,7 +175,7 @@ pub enum LossKind {
 /// A datagram, or a segment of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// `None` stands for the host, here and in `to`.
+    /// The sender. Here and in `to`, `None` stands for the host.
     pub from: Option<FaultTarget>,
     pub to: Option<FaultTarget>,
     pub transport: Transport,
@@ -212,12 +215,12 @@ type Observer = Box<dyn Fn(Activity) + Send + Sync>;
 pub struct ActivityFeed(Arc<OnceLock<Observer>>);
 
 impl ActivityFeed {
-    /// Sets the observer. It runs under the locks of whoever reports, so it must not use the
-    /// cluster.
+    /// Sets the observer. It is called while the reporting code holds its locks, so it must not
+    /// call back into the cluster.
     ///
     /// # Panics
     ///
-    /// Panics if the feed has an observer already.
+    /// Panics if the feed already has an observer.
     pub fn observe(&self, observer: Observer) {
         assert!(self.0.set(observer).is_ok(), "a feed has one observer");
     }
@@ -226,7 +229,7 @@ impl ActivityFeed {
         self.0.get().is_some()
     }
 
-    /// Calls `activity` only if there is an observer.
+    /// Passes an activity to the observer. Without an observer, the closure is never called.
     pub fn report(&self, activity: impl FnOnce() -> Activity) {
         if let Some(observer) = self.0.get() {
             observer(activity());

@@ -1,16 +1,16 @@
 //! A node's budgets: how much of a resource there is, who holds it, and who gets it next.
 //!
-//! Whatever works on behalf of a pod or a claim holds a [`Guard`] that names this [`Owner`]. Two
-//! rules keep namespaces apart:
+//! Code that uses a resource for a pod or a claim holds a [`Guard`], which charges the amount to
+//! that [`Owner`]. Two rules keep one namespace from starving the others:
 //!
-//! - A namespace may hold three quarters of what the other namespaces leave, so it never holds
-//!   everything. Only a budget of a single slot is an exception.
-//! - Whatever becomes free goes to the waiting namespace that holds the least. Namespaces that hold
-//!   the same take turns.
+//! - A namespace may hold three quarters of what the other namespaces leave free: 750 of 1,000 if
+//!   it is alone. Only a last single unit can be taken whole.
+//! - An amount that becomes free goes to the waiting namespace that holds the least. Namespaces
+//!   that hold the same amount take turns.
 //!
-//! A budget takes nothing back, because a resource is in use until the work has really stopped.
-//! [`Owner::run`] stops the work when its owner ends. A budget does not limit its queue either:
-//! each entry is a future, and its caller limits those.
+//! A budget never revokes a guard, because the resource is in use until the work has really
+//! stopped. [`Owner::run`] stops the work when its owner ends. A budget does not limit the length
+//! of its queue either. Each entry is a future, so the callers must limit how many they create.
 
 mod bucket;
 mod owner;
@@ -32,13 +32,17 @@ pub use self::report::{Budgets, Holder, Ledger, Report};
 pub use self::spare::{Allowance, Borrower, Loan, LoanError, SpareMemory};
 use self::state::{State, Ticket};
 
-/// Returns what a namespace may hold of the amount that the others leave.
+/// Returns how much one namespace may hold if the other namespaces leave `left` free.
+///
+/// So that a namespace cannot starve the others, that is three quarters, rounded down: 750 of
+/// 1,000. If only one unit is left, the namespace may have it.
 pub fn share_of(left: u64) -> u64 {
     let share = left - left.div_ceil(4);
     share.max(left.min(1))
 }
 
-/// Returns the smallest limit of which a namespace may hold `share`.
+/// Returns the smallest limit under which a single namespace may hold `share`. This is the inverse
+/// of [`share_of`].
 pub const fn limit_with_share(share: u64) -> u64 {
     share + share.div_ceil(3)
 }
@@ -49,7 +53,7 @@ pub struct Resource {
     /// The name in errors and in `coracle status`, such as `pull slots`.
     pub name: &'static str,
     pub unit: Unit,
-    /// The most that one owner may hold, whatever its namespace has left.
+    /// The most that one owner may hold, even if its namespace has more room.
     owner_max: u64,
 }
 
@@ -108,9 +112,9 @@ pub struct Exhausted {
     pub resource: Resource,
     pub owner: Arc<OwnerName>,
     pub wanted: u64,
-    /// What the owner could have had.
+    /// How much more the owner was allowed to take.
     pub available: u64,
-    /// What all owners hold.
+    /// The total that all owners hold.
     pub used: u64,
     pub limit: u64,
 }
@@ -130,7 +134,7 @@ pub enum TakeError {
 pub struct Budget(Arc<Mutex<State>>);
 
 impl Budget {
-    /// Creates a budget that no report lists. [`Budgets::of`] creates one that is listed.
+    /// Creates a budget that does not appear in any report. Use [`Budgets::of`] for one that does.
     pub fn new(resource: Resource, limit: u64) -> Self {
         Self(Arc::new(Mutex::new(State::new(resource, limit))))
     }
@@ -139,7 +143,7 @@ impl Budget {
         self.0.lock().limit
     }
 
-    /// Changes the limit. What is held beyond a lower one stays held.
+    /// Changes the limit. If the new limit is below what is in use, the owners keep what they hold.
     pub fn set_limit(&self, limit: u64) {
         self.change(|state| state.limit = limit);
     }
@@ -152,14 +156,16 @@ impl Budget {
 
     /// Joins the queue for an amount. Dropping the future leaves the queue.
     ///
-    /// The requests of one owner are served in order, so an owner must not wait while it holds
-    /// something that it only releases afterward.
+    /// The requests of one owner are served in order. To avoid a deadlock, an owner must not wait
+    /// here while it holds something that it releases only after the wait.
     pub fn take(&self, owner: &Owner, amount: u64) -> Taking {
         self.take_by_cost(owner, amount, 0)
     }
 
-    /// Like [`Self::take`], but cheaper requests of the same namespace go first. They overtake a
-    /// request only until they have together cost as much, so none waits forever.
+    /// Like [`Self::take`], but cheaper requests of the same namespace go first.
+    ///
+    /// An expensive request does not wait forever: later ones overtake it only until their costs
+    /// add up to its own.
     pub fn take_by_cost(&self, owner: &Owner, amount: u64, cost: u64) -> Taking {
         let entered = self.0.lock().enter(owner.name(), amount, cost);
         let place = entered.map(|ticket| Place {
@@ -172,8 +178,11 @@ impl Budget {
         }
     }
 
-    /// Waits for a slot. If there is a queue, `on_queue` gets [its
-    /// description](Report::describe_queue), and `None` once the slot is free.
+    /// Waits for a slot, and lets the caller report the wait.
+    ///
+    /// If the request has to queue, `on_queue` is called with
+    /// [a description of the queue](Report::describe_queue), and again with `None` once the request
+    /// is served.
     pub async fn slot(
         &self,
         owner: &Owner,
@@ -201,8 +210,11 @@ impl Budget {
         slot.expect("the budget has slots, and nobody can end this owner")
     }
 
-    /// Waits for a [slot](Self::lasting_slot), and returns work for another thread that holds it. A
-    /// thread that blocks forever then counts forever, even if nobody waits for it.
+    /// Waits for a [slot](Self::lasting_slot), and wraps `work` so that it holds the slot until it
+    /// returns.
+    ///
+    /// This is for work that runs on another thread. If that thread blocks forever, it keeps
+    /// counting against the budget, even after the caller has stopped waiting for it.
     pub async fn charged<T: 'static>(
         &self,
         owner: &Owner,
@@ -248,7 +260,8 @@ impl Budget {
         let mut state = self.0.lock();
         let outcome = change(&mut state);
         let served = state.serve();
-        // A waker may run its task, which locks the budget again.
+        // Release the lock first. A waker may run its task at once, and the task would lock the
+        // budget again.
         drop(state);
         for waker in served {
             waker.wake();
@@ -292,7 +305,7 @@ impl Guard {
         Ok(())
     }
 
-    /// Counts more that is in use already, even if it exceeds the limit.
+    /// Adds an amount that is already in use, even if that exceeds the limit.
     pub fn overdraw(&mut self, amount: u64) {
         self.budget.0.lock().add(self.owner.name(), amount);
         self.amount += amount;
@@ -326,7 +339,8 @@ pub struct Taking {
 
 #[derive(Debug)]
 struct Place {
-    /// The amount counts only after the ticket has left the queue.
+    /// The guard for the requested amount. The budget counts that amount only once the request has
+    /// been served.
     guard: Guard,
     /// `None` if the request was served at once.
     ticket: Option<Ticket>,

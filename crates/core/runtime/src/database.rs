@@ -118,9 +118,11 @@ pub trait DatabaseConnection: Debug + Send {
     /// Returns the counters as of the last statement.
     fn counters(&self) -> SqlCounters;
 
-    /// Returns whether a statement would commit a change now, as far as its first word tells.
+    /// Returns whether running this statement now would commit a change, judging only by its first
+    /// word.
     fn would_commit(&self, sql: &str) -> bool;
 
-    /// Makes the next statement lose its session in this way. It then ends as after a failover.
+    /// Injects a fault into the next statement, which loses its session and ends as it would after
+    /// a failover.
     fn inject(&mut self, mishap: StoreMishap);
 }

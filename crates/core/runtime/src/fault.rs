@@ -124,7 +124,8 @@ pub enum StoreMishap {
 }
 
 impl StoreMishap {
-    /// The reason in the guest's error. It is the same for all, so that it gives nothing away.
+    /// The reason in the guest's error. It is the same for every mishap, so that the guest cannot
+    /// tell from it whether the call ran.
     pub const REASON: &str = "an injected fault has interrupted the call";
 }
 

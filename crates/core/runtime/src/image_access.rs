@@ -7,10 +7,11 @@ use sha2::{Digest as _, Sha256};
 
 use crate::image::Login;
 
-/// The maximum number of logins that are remembered for an image. Some expire within hours.
+/// The maximum number of logins that are remembered for an image. Some logins are replaced every
+/// few hours, so the list would otherwise keep growing.
 const LOGINS_MAX: usize = 32;
 
-/// Who has shown that a registry gives them an image. The default is nobody.
+/// Which pods have proved that the registry lets them pull an image. By default, none has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageAccess {
@@ -26,8 +27,11 @@ impl ImageAccess {
         logins: Vec::new(),
     };
 
-    /// Returns what a successful pull shows. `accepted` is `None` for an anonymous pull. A login
-    /// that is not among the pod's is the node's, and any pod could have pulled with it.
+    /// Returns the access that a successful pull proves. `accepted` is the login that the registry
+    /// accepted, or `None` for an anonymous pull.
+    ///
+    /// A login that is not among `pod_logins` is the node's own. Any pod could have pulled with it,
+    /// so the image then counts as public.
     pub fn of_pull(accepted: Option<&Login>, pod_logins: &[Login]) -> Self {
         match accepted {
             Some(login) if pod_logins.contains(login) => Self {
@@ -52,7 +56,7 @@ impl ImageAccess {
         self.is_public || (!other.is_public && has_logins)
     }
 
-    /// Adds what a later pull of the same image has shown.
+    /// Adds the access that a later pull of the same image has proved.
     pub fn add(&mut self, later: Self) {
         if self.is_public || later.is_public {
             *self = Self::PUBLIC;
@@ -67,7 +71,7 @@ impl ImageAccess {
 
 fn hash(login: &Login) -> String {
     let Login { username, password } = login;
-    // The length tells where the username ends.
+    // Include the username's length, so that `ab` and `c` do not hash like `a` and `bc`.
     let text = format!("{}:{username}{password}", username.len());
     format!("{:x}", Sha256::digest(text))
 }

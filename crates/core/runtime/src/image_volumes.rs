@@ -7,7 +7,7 @@ pub const UNMOUNTED_VOLUME: &str = "UnmountedVolume";
 /// Nothing in these directories is expected to survive a restart.
 const TRANSIENT: [&str; 5] = ["/proc/", "/sys/", "/dev/", "/run/", "/var/run/"];
 
-/// Returns a path in a container in its one spelling, such as `/data` for `data/`.
+/// Normalizes a path in a container, so that `data/` and `/data` compare equal.
 pub fn mount_path(path: &str) -> String {
     let names = path.split('/').filter(|name| !matches!(*name, "" | "."));
     format!("/{}", names.collect::<Vec<_>>().join("/"))
@@ -31,6 +31,7 @@ pub fn unmounted_volumes<'a>(
 
 fn is_transient(path: &str) -> bool {
     let directory = format!("{path}/");
-    // Some programs, such as Kafka, do keep their data in a directory below `/tmp`.
+    // Only `/tmp` itself counts as transient. Some programs, such as Kafka, keep their data in a
+    // directory below it.
     path == "/tmp" || TRANSIENT.iter().any(|parent| directory.starts_with(parent))
 }

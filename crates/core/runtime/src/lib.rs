@@ -147,7 +147,8 @@ pub enum RuntimeCommand {
     /// a minute.
     PullImage {
         pull: PullId,
-        /// The first pod that asked. The agent ends it when no pod waits for the pull anymore.
+        /// The owner to which the pull is charged, which is the first pod that asked for it. The
+        /// agent ends the owner when no pod waits for the pull anymore.
         owner: budget::Owner,
         /// The image as the pod names it.
         image: String,
@@ -280,8 +281,8 @@ impl Exit {
     }
 }
 
-/// The [`Exit::message`] of a WebAssembly component whose status was lost. `FallbackToLogsOnError`
-/// prefers the log to it.
+/// The [`Exit::message`] of a WebAssembly component that failed without passing on its exit code.
+/// It says little, so `FallbackToLogsOnError` shows the end of the log instead.
 pub const EXIT_STATUS_UNKNOWN: &str =
     "the program reported a failure without a status: WASI's `exit` knows only success and failure";
 
@@ -330,7 +331,8 @@ pub struct Usage {
     pub shed: Option<u64>,
 }
 
-/// How a service copes with more requests than it has instances for. The later variant is worse.
+/// How a service copes with more requests than it has instances for. The variants are ordered from
+/// less to more severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Overload {
     /// Requests wait for an instance.
@@ -349,7 +351,8 @@ pub enum RuntimeEvent {
     /// A pull has joined a queue, or has left it.
     ImageQueued {
         pull: PullId,
-        /// Names the queue and who holds it. `None` once the pull goes on.
+        /// A description of the queue and of who is holding it up, or `None` once the pull
+        /// continues.
         queue: Option<String>,
     },
     /// The images that can be removed without losing anything, and the free disk space. For an
@@ -407,8 +410,8 @@ pub enum RuntimeEvent {
         /// A message for an Event, which names the setting and the consequence.
         message: String,
     },
-    /// No client can reach the ports of a new container. It starts nevertheless, because it declares
-    /// none. The reason of its Event is [`PORTS_UNREACHABLE`].
+    /// No client can reach the ports of a new container. The container starts anyway, because it
+    /// declares no ports. The Event has the reason [`PORTS_UNREACHABLE`].
     PortsUnreachable {
         id: ContainerId,
         /// A message for an Event, which names the cause.
@@ -627,8 +630,8 @@ pub trait Runtime: fmt::Debug + Send + Sync {
     /// Opens a session in a container. See [`Session`] for the guarantees.
     fn session(&self, spec: SessionSpec) -> Opening;
 
-    /// Stops all code of a pod's running containers without their noticing, until the result is
-    /// resumed or dropped. A pod that has none here counts as paused.
+    /// Suspends all running containers of a pod, without signaling them, until the result is
+    /// resumed or dropped. If the pod has no running container in this runtime, the call succeeds.
     fn pause(&self, pod: &Uid) -> Pausing {
         let error = RuntimeError::new(format!("the runtime of pod {pod} pauses no pods"));
         Box::pin(std::future::ready(Err(error)))
@@ -706,8 +709,8 @@ pub type ConnectingHttp =
 pub type ConnectingStream =
     Pin<Box<dyn Future<Output = Result<ByteStream, HttpConnectError>> + Send>>;
 
-/// The most lookups that a node's pods have in the machine's resolver. Each blocks a thread of the
-/// async runtime that polls it, so that runtime needs this many to spare.
+/// The maximum number of concurrent name lookups that a node's pods make in the machine's resolver.
+/// Each blocks a thread of the async runtime, which therefore needs this many spare threads.
 pub const LOOKUPS_MAX: u64 = 64;
 
 /// A pending name lookup, which yields at least one address on success.
@@ -759,7 +762,7 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// Says why the node has none.
+    /// Fails with the reason if the node cannot provide databases.
     fn databases(&self) -> Result<std::sync::Arc<dyn DatabaseHost>, DatabaseError>;
 
     /// Checks that a pod may import these host interfaces, whose names include their versions.

@@ -26,7 +26,8 @@ impl fmt::Debug for Paused {
 }
 
 impl Paused {
-    /// `resuming` must resume the pod whether it is awaited or dropped.
+    /// Wraps the future that resumes a paused pod. It must resume the pod both when it is awaited
+    /// and when it is dropped.
     pub fn new(resuming: impl Future<Output = Result<(), RuntimeError>> + Send + 'static) -> Self {
         Self(Box::pin(resuming))
     }
@@ -43,8 +44,9 @@ impl Paused {
 
 /// Lets a container's code run unless the container is paused.
 ///
-/// Each side first counts itself and then reads the other's counter, so at least one of them sees
-/// the other. An open gate therefore needs no lock.
+/// Code that wants to run increments `entered` and then reads `pauses`, and a pause does the
+/// opposite. If they race, at least one of them sees the other. Passing an open gate therefore
+/// needs no lock.
 #[derive(Debug, Default)]
 pub struct Gate {
     entered: AtomicUsize,

@@ -1,4 +1,4 @@
-//! Lets an end of an in-memory connection tell a reset from a close.
+//! Lets one end of an in-memory connection distinguish a reset from an orderly close.
 
 use std::io;
 use std::pin::Pin;

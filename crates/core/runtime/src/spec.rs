@@ -412,8 +412,8 @@ pub struct ContainerSpec {
     pub pod: PodMetadata,
     #[serde(default)]
     pub run_mode: RunMode,
-    /// The function that an HTTP component runs once, and from whose result all its instances
-    /// start. Only the WebAssembly runtime gets one.
+    /// The name of a function that an HTTP component runs once. All instances then start from the
+    /// state that it left. This is only set for the WebAssembly runtime.
     #[serde(default)]
     pub initializer: Option<String>,
 }

@@ -213,6 +213,7 @@ impl TopologyCounts {
     }
 }
 
+/// Whether an affinity or anti-affinity term selects this pod.
 fn means(cluster: &ClusterView, term: &PodTerm, pod: &PodInfo) -> bool {
     term.matches(
         &pod.key.namespace,

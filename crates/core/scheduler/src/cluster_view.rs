@@ -49,7 +49,7 @@ const FIELDS: Fields = Fields::Only(&[
 pub(crate) enum ReplicatedVolumes {
     #[default]
     Unsupported,
-    /// All but those with Linux containers.
+    /// All pods can, except those with Linux containers, which need FUSE for it.
     WithoutFuse,
     WithFuse,
 }

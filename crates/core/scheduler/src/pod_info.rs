@@ -294,6 +294,8 @@ impl PodInfo {
     }
 }
 
+/// Returns the node's name if the selector has a single term, which begins by requiring one
+/// `metadata.name`.
 fn only_node(required: NodeSelector<'_>) -> Option<String> {
     let [term] = required.node_selector_terms().json() else {
         return None;

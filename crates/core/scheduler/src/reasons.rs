@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-// `coracle why` recognizes these.
+// These phrases are defined in `coracle_api` because `coracle why` looks for them in the
+// scheduler's messages.
 pub(crate) use coracle_api::phrases::scheduling::{
     AFFINITY, ANTI_AFFINITY, EXISTING_ANTI_AFFINITY, FUSE, INSUFFICIENT, INSUFFICIENT_CPU,
     INSUFFICIENT_MEMORY, NO_NODES, NODE_AFFINITY, PORTS, PREEMPTION, SPREAD, TAINTS, TOO_MANY_PODS,
@@ -22,7 +23,8 @@ pub(crate) const NO_VICTIMS: &str = "No preemption victims found for incoming po
 /// The reasons why a pod cannot run on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
-    /// Most refusals have one fixed reason, and allocate nothing.
+    /// The first reason is stored apart from the others, so that the usual refusal with one fixed
+    /// reason allocates nothing.
     first: Cow<'static, str>,
     more: Vec<Cow<'static, str>>,
     /// Whether the pod could fit if other pods were removed.
@@ -71,6 +73,7 @@ impl Refusal {
     }
 }
 
+/// Counts how many nodes gave each reason, in a message such as
 /// `0/3 nodes are available: 1 Too many pods, 2 Insufficient cpu.`
 pub(crate) fn summary<'a>(nodes: usize, reasons: impl Iterator<Item = &'a str>) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();

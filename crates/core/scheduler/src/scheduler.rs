@@ -58,7 +58,8 @@ pub struct Scheduler {
     sweep: Sweep,
     /// Where the next search starts, so that samples rotate through all nodes.
     next_node: Arc<str>,
-    /// In a large cluster, each full-size sample takes a token.
+    /// Limits how often a large cluster is searched with a full-size sample of nodes. When the
+    /// tokens run out, pods without preferences get a smaller sample.
     full_samples: TokenBucket<FULL_SAMPLES_MAX, FULL_SAMPLE_MILLIS>,
     shared: Shared,
     /// The last pod that fit nowhere, with the cluster's version at the time and the message.
@@ -85,7 +86,7 @@ impl Scheduler {
         };
     }
 
-    /// Frees what is only kept to place further pods faster.
+    /// Frees the caches, which only speed up the placement of further pods.
     pub fn clear_caches(&mut self) {
         self.shared = Shared::default();
         self.last_unschedulable = None;
@@ -262,6 +263,7 @@ impl Scheduler {
             .assumed
             .get(key)
             .and_then(|(assumed, _)| assumed.bound_as(object));
+        // If the pod is unchanged apart from being bound, it does not have to be decoded again.
         let is_as_assumed = bound.is_some();
         let pod = bound.or_else(|| read(object, || PodInfo::of(object, &mut self.shared)));
         let Some(pod) = pod.filter(|pod| !pod.is_terminal).map(Arc::new) else {
@@ -386,6 +388,7 @@ impl Scheduler {
         let volumes = match Volumes::of(view, &self.cluster, pod, &taken) {
             Ok(volumes) => volumes,
             Err(reason) => {
+                // The room that was reserved for this pod is now free for others.
                 if reservation.is_some() {
                     self.queue.wake_all(self.now);
                 }

@@ -1,7 +1,7 @@
 //! The reasons why a pod stays on its node.
 //!
-//! The rule that gives them is `coracle_controllers::mobility`. They are defined here because the
-//! scheduler's [`crate::Forecast`] contributes some.
+//! `coracle_controllers::mobility` decides which of them applies. They are defined in this crate
+//! because [`crate::Forecast`] returns some of them too.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -90,6 +90,7 @@ struct Volume {
 struct Open {
     claim: Decoded,
     class: Arc<Value>,
+    /// The existing free volumes that could be bound to the claim.
     offers: Vec<Volume>,
 }
 
@@ -186,7 +187,8 @@ impl Volumes {
         !self.replicated.is_empty() || self.open.iter().any(replicates)
     }
 
-    /// Returns the node that needs no handover of a replicated claim.
+    /// Returns the node on which the pod can use a replicated claim without waiting for the writer
+    /// to move.
     pub(crate) fn preferred_node(&self) -> Option<&str> {
         let mut claims = self.replicated.iter();
         claims.find_map(|claim| claim.preferred.as_deref())

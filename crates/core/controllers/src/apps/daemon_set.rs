@@ -101,8 +101,8 @@ fn hash(revision: &Revision) -> &str {
 #[derive(Default)]
 struct Slot<'a> {
     node: &'a str,
-    /// The active pod of an earlier template; `new` is that of the newest. A node has both only
-    /// during a surge.
+    /// The node's active pod from an earlier template. `new` is the one from the newest template. A
+    /// node has both only during a surge.
     old: Option<&'a PodEntry>,
     new: Option<&'a PodEntry>,
     /// Whether a terminating pod, or a failed pod in backoff, prevents the creation of a new one.
@@ -138,6 +138,8 @@ impl<'a> Plan<'a> {
                 entry.object.metadata().creation_timestamp,
             )
         });
+        // Two kinds of pod block the node: one that is being deleted but may still be running, and
+        // one that has terminated but has not been deleted yet.
         let is_blocked = pods
             .iter()
             .any(|entry| entry.is_terminating() != entry.pod.is_terminal());

@@ -195,7 +195,8 @@ impl<'a> Ordinals<'a> {
             // `OrderedReady` neither scales down nor updates while a desired pod is unavailable.
             Vec::new()
         } else if let Some(highest) = surplus.pop() {
-            // An unavailable pod is deleted only if it is the only unavailable one.
+            // Pods are deleted from the highest ordinal down. If that pod is unavailable, it is
+            // deleted only while all other surplus pods are available.
             let may_go = self.is_available(highest)
                 || surplus.iter().all(|ordinal| self.is_available(*ordinal));
             Vec::from_iter(may_go.then_some(highest))

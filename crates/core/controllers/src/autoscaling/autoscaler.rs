@@ -291,7 +291,8 @@ impl Round<'_> {
         }
         self.status["currentMetrics"] = statuses.into();
         let current = target.scale.desired;
-        // A missing metric might have proposed more replicas, so the others must not scale down.
+        // A metric that could not be read might have asked for more replicas. So if one has failed,
+        // the others may scale up, but not down.
         let largest = proposals
             .into_iter()
             .max()

@@ -345,8 +345,11 @@ impl<'a> Round<'a> {
         next
     }
 
-    /// Returns a run that a leader with a faster clock started but did not record. If an earlier
-    /// run replaced its Job, it would start a second time.
+    /// Returns a run that a previous leader started but did not record, and that is still in the
+    /// future because that leader's clock was ahead.
+    ///
+    /// This matters under the policy `Replace`. If this leader started an earlier run, that would
+    /// delete the run's Job, and the run would later start a second time.
     fn unrecorded_run(&self, now: Timestamp) -> Option<Timestamp> {
         let ahead = self
             .active()

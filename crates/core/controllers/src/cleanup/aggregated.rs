@@ -1,5 +1,7 @@
-//! The aggregated API servers that deletions wait for. The API server's sweep handles their
-//! objects.
+//! Finds the aggregated API servers that a deletion has to wait for.
+//!
+//! Their objects are not in the store, so no controller can see them. The API server's sweep asks
+//! those servers, and deletes the objects there.
 
 use std::sync::Arc;
 

@@ -35,8 +35,9 @@ const DELETED_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct GarbageCollector {
-    /// The most recently deleted custom objects that had dependents, each with its namespace. Their
-    /// CRD may be deleted before those dependents are.
+    /// The most recently deleted custom objects that had dependents, each with its namespace. If
+    /// their CRD is deleted too, their kind is no longer served, and the collector could not
+    /// otherwise tell that these owners are gone.
     deleted: BTreeMap<Uid, Arc<str>>,
     /// The keys of `deleted`, the oldest first.
     order: VecDeque<Uid>,

@@ -79,8 +79,8 @@ impl Controller for NamespaceController {
         let deletions = batch
             .iter()
             .map(|object| delete(object, Some("Background")));
-        // Counting stops after a full batch, so the conditions wait until every deletion has been
-        // tried.
+        // The contents were only counted up to one full batch of deletions, so the conditions would
+        // be incomplete. Write them once every deletion has been tried.
         if content.untried > 0 {
             return deletions.collect::<Vec<_>>().into();
         }
@@ -114,7 +114,8 @@ impl Controller for NamespaceController {
     }
 }
 
-/// Removes the pods that only a lost node could remove otherwise. It stops them when it returns.
+/// Force-deletes the pods that are [given up](is_given_up). Their lost node cannot confirm their
+/// deletion, so they would block the namespace. The node stops them if it returns.
 fn remove_given_up(context: Context<'_>, namespace: &str) -> Vec<Action> {
     let pods = context.view.list(&PODS, Some(namespace));
     let pods = pods
@@ -172,7 +173,8 @@ struct Content {
     finalizers: BTreeMap<String, usize>,
     /// The objects that are not being deleted yet, pods first.
     not_terminating: Vec<Arc<Object>>,
-    /// How many of those have not had a deletion rejected. The list ends after one batch of them.
+    /// How many objects in `not_terminating` have not had a deletion rejected. That list is cut off
+    /// once it has a full batch of them.
     untried: usize,
     /// For each resource, the API server's reason for the first rejected deletion.
     errors: BTreeMap<GroupResource, String>,
@@ -194,7 +196,8 @@ impl Content {
             if count == 0 {
                 continue;
             }
-            // The API does not serve these: the leader removes them itself.
+            // The key-value store's objects cannot be deleted through the API. The leader removes
+            // them itself.
             if resource != KEY_VALUES {
                 content.add(view.list(&resource, Some(namespace)), refusals);
             }

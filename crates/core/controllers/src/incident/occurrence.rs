@@ -1,4 +1,5 @@
-//! Reads the crashes, evictions and failovers that a pod's status shows, and words their causes.
+//! Reads the crashes, evictions and failovers that a pod's status shows, and describes their
+//! causes.
 
 use coracle_api::events::incident::{CRASHED, EVICTED, FAILED_OVER, NODE_RESTARTED};
 use coracle_api::phrases;
@@ -14,7 +15,8 @@ use crate::object::{read, uncached_value_of};
 use crate::pod::VOLUME_FAILOVER;
 use crate::workload::history::template_hash;
 
-/// The most characters in a cause. A program chooses its termination message.
+/// The most characters in a cause. A cause can quote a termination message, whose length the
+/// program controls.
 const CAUSE_CHARACTERS_MAX: usize = 400;
 /// The most containers of one pod whose exits are recorded.
 const CONTAINERS_MAX: usize = 16;
@@ -22,7 +24,8 @@ const CONTAINERS_MAX: usize = 16;
 /// One thing that has happened to a pod.
 #[derive(Debug)]
 pub(super) struct Occurrence {
-    /// The same for all occurrences in a pod that count as one incident.
+    /// Identifies the incident. A pod's occurrences count as one incident if they have the same
+    /// value.
     pub(super) incident: String,
     /// Distinguishes this occurrence from the incident's earlier ones.
     pub(super) id: String,
@@ -33,7 +36,8 @@ pub(super) struct Occurrence {
     pub(super) time: Timestamp,
 }
 
-/// Returns `false` for most pods that have no occurrence, without decoding them.
+/// A cheap check that rules out most pods without decoding them. `false` means that the pod has no
+/// occurrence.
 pub(super) fn may_have_any(pod: &Object) -> bool {
     let body = str::from_utf8(pod.body()).unwrap_or_default();
     match pod.attribute("status.phase") {
@@ -47,7 +51,8 @@ pub(super) fn of(view: &View, object: &Object) -> Vec<Occurrence> {
     let value = uncached_value_of(object);
     let pod = Pod(&value);
     let mut found = Vec::from_iter(disruption(view, pod));
-    // The exits that end such a pod are the effect of its deletion or its eviction.
+    // If the pod was deleted or evicted, the exits of its containers are a result of that, and not
+    // crashes.
     let was_stopped = object.is_terminating() || !found.is_empty();
     for status in pod.status().init_and_main_statuses().take(CONTAINERS_MAX) {
         let current = exit(pod, status, status.state().terminated());
@@ -66,7 +71,8 @@ fn disruption(view: &View, pod: Pod<'_>) -> Option<Occurrence> {
     let status = pod.status();
     let node = pod.spec().node_name();
     let target = status.conditions().of_type(DISRUPTION_TARGET);
-    // The exits of lost containers say more than their pod's condition.
+    // If the node lost the pod's containers, record their exits instead, which give more detail
+    // than the pod's condition.
     let is_target = target.is_true() && target.reason() != LOST_BY_NODE;
     let (reason, cause) = match target.reason() {
         VOLUME_FAILOVER if is_target => {
@@ -171,7 +177,7 @@ fn shortened(cause: &str) -> String {
     cause.chars().take(CAUSE_CHARACTERS_MAX).collect()
 }
 
-/// Turns text that a node has chosen into a short word that is valid in a name.
+/// Hashes text that a node has reported, so that it can be part of an object's name.
 fn digest(parts: &Value) -> String {
     template_hash(parts, 0)
 }

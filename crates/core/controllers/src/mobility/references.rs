@@ -1,6 +1,6 @@
-//! The Secrets and ConfigMaps without which a new pod does not start.
+//! Checks that the Secrets and ConfigMaps that a pod's replacement needs still exist.
 //!
-//! A running pod does not notice that one of them was deleted, but its replacement would.
+//! A running pod is not affected when one of them is deleted, but its replacement could not start.
 
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::typed::{Container, KeySelector, KeySource, KeyToPath, PodSpec};

@@ -31,7 +31,8 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 #[derive(Debug)]
 pub(crate) struct EndpointSliceController {
     rng: Rng,
-    /// Only Services with a full slice have an entry.
+    /// For each Service, the full slices that need no work. Only a Service with a full slice has an
+    /// entry.
     unchanged: LookupMap<ObjectKey, UnchangedSlices>,
 }
 

@@ -1,4 +1,7 @@
-//! Remembers which pods of a lost member stay, because that is decided for all of them at once.
+//! Decides which pods of a lost member can be replaced, and caches the result.
+//!
+//! Pods are evicted one at a time, but their replacements compete for the room on the other nodes.
+//! So the decision is made for all pods of a node at once, in a [`Plan`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +14,8 @@ use crate::Context;
 use crate::mobility::{Occasion, Stay, forecast_without, reason_to_stay, staying_pods};
 use crate::pod::PodEntry;
 
-/// How long a plan is used while the cluster changes. Making one reads all pods.
+/// How long a plan remains in use although the cluster has changed. Making a plan reads all pods,
+/// which is too expensive to repeat after every change.
 const PLAN_LIFETIME: Duration = Duration::from_secs(2);
 
 /// The outcome of replacing all pods of one node, which compete for the room on the others.
@@ -29,7 +33,7 @@ impl Plan {
         let pods = view.indexed(&PODS, "spec.nodeName", node);
         let pods: Vec<&Object> = pods
             .filter_map(|pod| context.pods.pod(pod.key()))
-            // A stand-in has taken its room already.
+            // The stand-in of a pod already takes up room, and no further replacement will come.
             .filter(|entry| entry.is_active() && !entry.has_stand_in())
             .map(|entry| &*entry.object)
             .collect();
@@ -62,9 +66,11 @@ impl Plan {
 pub(super) struct Plans(BTreeMap<String, Plan>);
 
 impl Plans {
-    /// Returns what keeps a pod on its node, which must be a member's and not ready.
+    /// Returns why a pod must stay on its node, or `None` if it may be evicted. The node must
+    /// belong to a member that is down.
     pub(super) fn reason_to_stay(&mut self, context: Context<'_>, pod: &Object) -> Option<Stay> {
-        // A plan can be a moment old, and a pod's own reason needs none.
+        // Check the pod by itself first. That needs no plan, and uses the current state, whereas a
+        // plan can be slightly out of date.
         if let Some(reason) = reason_to_stay(context.view, pod, Occasion::Loss) {
             return Some(reason);
         }
@@ -73,6 +79,7 @@ impl Plans {
             return None;
         }
         let node = pod.attribute("spec.nodeName");
+        // Drop the plans that have expired, and this node's plan if it was made without this pod.
         self.0.retain(|name, plan| {
             plan.is_current(context) && (name != node || plan.pods.contains(pod.key()))
         });

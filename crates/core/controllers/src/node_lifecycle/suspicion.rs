@@ -1,8 +1,8 @@
-//! Decides which nodes are suspect, long before any of them counts as lost.
+//! Measures how long each node has been silent, which decides whether it is suspect.
 //!
-//! A leader that hears nothing has learned nothing about a single node: it may itself be paused,
-//! overloaded or cut off. So silence is measured on a clock that runs only while heartbeats arrive
-//! from somewhere, the leader's own node included.
+//! If the leader receives no heartbeats at all, it cannot conclude that any node has failed,
+//! because it may itself be paused, overloaded or cut off. So silence is measured on a clock that
+//! runs only while heartbeats arrive from some node, including the leader's own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,14 +10,16 @@ use std::time::Duration;
 use coracle_api::cluster::settings::FAST_HEARTBEAT_INTERVAL;
 use coracle_base::Instant;
 
-/// The silence that a new leader assumes of every node. If a dead machine caused its election, that
-/// machine has been silent for about this long. A live one still has time for two heartbeats.
+/// How long a new leader assumes that every node has already been silent. If a machine's failure
+/// caused the election, that machine has been silent for about this long. A healthy node still has
+/// time to send two heartbeats before it becomes suspect.
 const SILENCE_BEFORE_ELECTION: Duration = Duration::from_millis(750);
 
 /// The silences of the nodes that can become suspect.
 #[derive(Debug, Default)]
 pub(super) struct Silences {
-    /// How long the leader has listened, up to `last_heartbeat`.
+    /// The clock on which silence is measured: the total time during which heartbeats were
+    /// arriving, up to `last_heartbeat`.
     listened: Duration,
     /// The last heartbeat of any node.
     last_heartbeat: Instant,
@@ -26,20 +28,23 @@ pub(super) struct Silences {
 
 #[derive(Debug)]
 struct Silence {
-    /// When it was last measured, on the clock of [`Silences::listened`].
+    /// When the node was last heard or first tracked, on the clock of [`Silences::listened`].
     since: Duration,
-    /// How long it had lasted by then.
+    /// How long the node is assumed to have been silent before `since`. Zero once it has been
+    /// heard.
     before: Duration,
 }
 
 impl Silences {
+    /// Returns the value of [`Self::listened`] at `now`. A gap between heartbeats counts for at
+    /// most one heartbeat interval, however long it lasts.
     fn listened_until(&self, now: Instant) -> Duration {
         let pause = now.saturating_since(self.last_heartbeat);
         self.listened + pause.min(FAST_HEARTBEAT_INTERVAL)
     }
 
-    /// Begins to follow a node, unless it is followed already. A node that the previous leader has
-    /// suspected stays suspect until it is heard.
+    /// Starts tracking a node's silence, unless it is already tracked. A node that the previous
+    /// leader suspected stays suspect until its next heartbeat.
     pub(super) fn follow(&mut self, node: &str, is_suspect: bool, now: Instant) {
         let silence = Silence {
             since: self.listened_until(now),
@@ -65,7 +70,7 @@ impl Silences {
         }
     }
 
-    /// Returns how long a node has been silent, or `None` if it is not followed.
+    /// Returns how long a node has been silent, or `None` if it is not tracked.
     pub(super) fn of(&self, node: &str, now: Instant) -> Option<Duration> {
         let silence = self.nodes.get(node)?;
         let measured = self.listened_until(now).saturating_sub(silence.since);

@@ -1,9 +1,11 @@
 //! Deletes pods that do not tolerate a `NoExecute` taint of their node, or whose toleration has
 //! expired.
 //!
-//! On a member that is down, a pod with only the default toleration is an exception: it is deleted
-//! within seconds if it [may move](crate::mobility), and otherwise not at all. No toleration lets
-//! a pod leave its data behind on such a member.
+//! The pods of a member that is down are an exception. Kubernetes' default toleration would leave
+//! them there for five minutes, and then delete them even if they cannot run anywhere else.
+//! Instead, a pod with only the default toleration is deleted within seconds if it
+//! [may move](crate::mobility), and otherwise not at all. A pod that would leave its data behind on
+//! such a member stays even after its own toleration has expired.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +39,8 @@ pub(crate) struct TaintEvictionController {
     /// The pods with a pending eviction, kept so that a cancellation can be reported.
     waiting: LookupMap<ObjectKey, Waiting>,
     plans: Plans,
-    /// No failover starts before this time, because the leader's machine has just woken up.
+    /// No failover starts before this time. It is set when the leader's machine wakes up, because
+    /// the other machines may be waking up too.
     not_before: Instant,
 }
 
@@ -54,16 +57,17 @@ struct Waiting {
 /// What delays the failover of a pod.
 #[derive(Debug, Default)]
 struct Delay {
-    /// Why the pod stayed at the last look.
+    /// Why the pod could not be evicted at the last reconcile.
     reason: Option<Stay>,
-    /// When such a reason ends, machines may be coming back. They often return together, so the
-    /// pod's node has until this time to return too.
+    /// The pod is not evicted before this time, which is set when `reason` stops applying. That may
+    /// happen because machines are coming back. They often return together, so the pod's node gets
+    /// some time to return too.
     until: Instant,
 }
 
 impl TaintEvictionController {
-    /// Returns how long until a pod on a member that is down needs another look. Zero means that it
-    /// is evicted now.
+    /// Decides about the eviction of a pod on a member that is down. Returns zero if the pod should
+    /// be evicted now, and otherwise the time after which to ask again.
     fn time_to_failover(
         &mut self,
         context: Context<'_>,
@@ -73,11 +77,11 @@ impl TaintEvictionController {
         events: &mut Vec<Action>,
     ) -> Duration {
         let Context { view, now, .. } = context;
-        // The taint outlasts the node's return by a moment.
+        // The node is back, and is about to lose its taint.
         if NodeHealth::under(view, pod).is_some_and(|node| node.ready == "True") {
             return RECHECK_INTERVAL;
         }
-        // A replicated claim replaces its pods itself.
+        // The failover of a replicated claim deletes the claim's pods, so leave this pod to it.
         if data_of(view, pod).place() == Place::Replicated {
             return RECHECK_INTERVAL;
         }
@@ -85,6 +89,9 @@ impl TaintEvictionController {
         let first_seen = waiting.first_seen[&taint.key];
         let expiry = tainted_since(pod, taint, first_seen) + settings.pod_toleration();
         let mut left = expiry.saturating_since(now.wall);
+        // Unless the user has configured a toleration, the pods of an unreachable member are
+        // evicted before the default one expires. A node that reports that it is not ready gets the
+        // whole time.
         let is_early = !left.is_zero()
             && settings.pod_toleration_seconds.is_none()
             && taint.key == UNREACHABLE;
@@ -93,6 +100,7 @@ impl TaintEvictionController {
             let since = first_seen.min(now.wall);
             waiting.first_seen.insert(taint.key.clone(), since);
             let entry = context.pods.pod(pod.key());
+            // A stand-in already serves the pod's clients, so its eviction is less urgent.
             let toleration = if entry.is_some_and(PodEntry::has_stand_in) {
                 STAND_IN_TOLERATION
             } else {
@@ -102,9 +110,11 @@ impl TaintEvictionController {
         }
         left = left.max(self.not_before.saturating_since(now.mono));
         if !left.is_zero() {
-            // The setting may change meanwhile.
+            // Check again soon, because the user may shorten the toleration in the meantime.
             return left.min(RECHECK_INTERVAL);
         }
+        // If only one node is ready, that node may be the one that is cut off, while the pod is
+        // still serving its clients. So the pod is not evicted early, unless it never started.
         let has_served = pod.attribute("status.phase") != "Pending";
         let reason = if is_early && has_served && !has_two_ready_nodes(view) {
             Some(Stay::Isolation)
@@ -119,7 +129,8 @@ impl TaintEvictionController {
             }
             return delay.until.saturating_since(now.mono);
         };
-        // Isolation ends by itself, so it is not worth a warning.
+        // Warn only once that the eviction is blocked. Isolation needs no warning, because it ends
+        // at the latest when the toleration expires.
         let was_reported = before.is_some_and(|before| before != Stay::Isolation);
         if !was_reported && *reason != Stay::Isolation {
             let node = pod.attribute("spec.nodeName");
@@ -130,8 +141,11 @@ impl TaintEvictionController {
     }
 }
 
-/// Whether a taint means that a member is down, and the cluster decides about the pod's eviction.
-/// It does if the pod has only the default toleration, or would be evicted from its data.
+/// Whether this taint is handled by the rules for a member that is down, instead of by the pod's
+/// toleration.
+///
+/// That is the case if the pod has only the default toleration, or if an eviction after its own
+/// toleration would separate it from its data.
 fn is_left_to_cluster(view: &View, pod: &Object, taint: &Taint) -> bool {
     let is_member = NodeHealth::under(view, pod).is_some_and(|node| node.has_fast_failover);
     if !is_member || !matches!(taint.key.as_str(), UNREACHABLE | NOT_READY) {
@@ -141,6 +155,8 @@ fn is_left_to_cluster(view: &View, pod: &Object, taint: &Taint) -> bool {
     let toleration = taint.toleration_seconds(&tolerations_of(pod)).map(seconds);
     let owner = pod.metadata().controller();
     let owner = owner.and_then(|owner| value_of(view, view.by_uid(&owner.uid)?));
+    // A toleration in the workload's template is the user's choice, even if its time equals the
+    // default.
     let is_in_template = owner.is_some_and(|owner| {
         let mut tolerations = Workload(&owner).spec().template().spec().tolerations();
         tolerations.any(|toleration| toleration.tolerates(taint))
@@ -158,8 +174,8 @@ fn has_two_ready_nodes(view: &View) -> bool {
 /// Returns the time from which a pod's toleration counts.
 fn tainted_since(pod: &Object, taint: &Taint, first_seen: Timestamp) -> Timestamp {
     let added = taint.time_added.unwrap_or(first_seen);
-    // Otherwise a workload that names a lost node would have each new pod evicted at once, and
-    // would create pods without end.
+    // Count from the pod's creation at the earliest. Otherwise, if a workload's template names a
+    // lost node, each new pod would be evicted at once and replaced, in an endless loop.
     let created = pod.metadata().creation_timestamp;
     created.map_or(added, |created| created.max(added))
 }
@@ -199,6 +215,8 @@ impl Controller for TaintEvictionController {
             .collect();
         let first_seen = first_seen(&taints, before.as_ref(), now);
         let pod = &entry.object;
+        // `outages` follow the rules for a member that is down, and `others` those of Kubernetes.
+        // The earlier of the two times applies.
         let (outages, others): (Vec<Taint>, Vec<Taint>) = taints
             .into_iter()
             .partition(|taint| is_left_to_cluster(context.view, pod, taint));
@@ -269,8 +287,11 @@ fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
         .collect()
 }
 
-/// Returns the pods of a node that are [given up](is_given_up). A controller that waits for deleted
-/// pods watches the nodes with this, because a pod may be deleted before its node is lost.
+/// Returns the pods of a node that are [given up](is_given_up).
+///
+/// A pod can be deleted first and its node lost later, in which case the pod is given up without
+/// changing. A controller that waits for deleted pods therefore watches the nodes with this
+/// function.
 pub(crate) fn given_up_pods<'a>(view: &'a View, node: &Object) -> Vec<&'a Arc<Object>> {
     let keys = pods_of_node(view, node);
     let pods = keys.iter().filter_map(|key| view.object(key));

@@ -79,7 +79,9 @@ impl Controller for DisruptionController {
                     stale.remove(name);
                     waits.push(left);
                 }
-                // A pod with a stand-in is probably gone, and must not let that be evicted.
+                // A pod with a stand-in is on a suspect node, and may be dead although it still
+                // looks ready. Counting it could allow the eviction of the stand-in, which may be
+                // the only one of the two that serves.
                 _ => healthy += i64::from(entry.pod.is_ready() && !entry.has_stand_in()),
             }
         }

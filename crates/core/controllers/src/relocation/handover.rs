@@ -1,7 +1,8 @@
 //! Moves the pods of a stopping node, and reports the progress in its condition [`PODS_MOVED`].
 //!
-//! Pods with data are left alone. Their node stops them, so that they save it even without a
-//! leader, and a replicated claim then fails over.
+//! This controller does not move pods with data. The node stops those itself, so that they can save
+//! their data even if the cluster has no leader. A replicated claim then fails over, and replaces
+//! its pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,12 +29,14 @@ use crate::pod::{Move, PodEntry};
 use crate::workload::REST_PER_POD;
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
-/// How often a handover is checked. Watching pods instead would cost time while no node stops.
+/// How often a handover is checked. The controller polls because a watch on pods would cost time
+/// even while no node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval grows by one part in this many of the time that the handover has taken.
+/// A long handover is checked less often: the time that it has taken so far, divided by this
+/// number, is added to the interval.
 const SLOWDOWN: u32 = 10;
-/// The longest grace period of a pod that leaves. It must be gone before its node is, or a
-/// StatefulSet could not replace it.
+/// The longest grace period of a pod that is being moved. The node must confirm the pod's exit
+/// before it shuts down, because a StatefulSet does not replace the pod until then.
 const GRACE_SECONDS_MAX: i64 = coracle_api::workload::shutdown::GRACE_WITHOUT_DATA_MAX
     .as_secs()
     .cast_signed();
@@ -45,12 +48,14 @@ pub(crate) struct HandoverController {
     nodes: BTreeMap<ObjectKey, Handover>,
 }
 
-/// What the controller remembers about a stopping node. A new leader decides again.
+/// What the controller remembers about a stopping node. This is not stored, so a new leader makes
+/// these decisions again.
 #[derive(Debug, Default)]
 struct Handover {
     began: Option<Instant>,
     fates: BTreeMap<ObjectKey, Fate>,
-    /// How many ready pods each controller had before the first of them was deleted.
+    /// How many ready pods each controller had before the handover deleted the first of its pods.
+    /// The handover is not complete until as many are ready again.
     ready_before: BTreeMap<ObjectKey, usize>,
 }
 
@@ -59,12 +64,13 @@ struct Handover {
 enum Fate {
     /// This controller moves it.
     Moves,
-    /// Its replicated claim moves it.
+    /// The pod is replaced when its replicated claim fails over.
     FailsOver,
     Stays,
 }
 
-/// The state of a handover. It names workloads, not pods.
+/// The result of one check of a handover: the next writes, the workloads that are still moving, and
+/// those that cannot move.
 #[derive(Debug, Default)]
 struct Progress<'a> {
     actions: Vec<Action>,
@@ -98,12 +104,14 @@ impl Controller for HandoverController {
             let removal = patch_status(object, &value, json!({"conditions": conditions}));
             return Vec::from_iter(removal.filter(|_| reported.exists())).into();
         }
-        // Without the taint, a replacement could be placed on the same node.
+        // Wait until the node has the taint that keeps new pods away. Otherwise the scheduler could
+        // place a replacement on the same node.
         let is_tainted = node.spec().taints().any(|it| it.key == UNSCHEDULABLE);
         if reported.is_true() || !is_tainted {
             return Outcome::default();
         }
-        // The first check decides for good which pods can move, so it must not miss a node.
+        // The decision whether a pod can move is made only once. A node that has just returned
+        // keeps its taint for a moment, and would seem to have no room, so wait for it.
         if !self.nodes.contains_key(key) && is_any_node_returning(context.view) {
             return Outcome {
                 requeue_after: Some(CHECK_INTERVAL),
@@ -131,7 +139,8 @@ impl Controller for HandoverController {
         let report = patch_status(object, &value, json!({"conditions": conditions}));
         let now = context.now.mono;
         let elapsed = now.saturating_since(*handover.began.get_or_insert(now));
-        // Each check repeats the refused writes.
+        // Each check repeats the writes that the API server has refused. If it will keep refusing
+        // them, back off faster.
         let backoff = if context.refusals.last().iter().any(Failure::is_persistent) {
             elapsed
         } else {
@@ -195,7 +204,9 @@ impl Handover {
                 .actions
                 .extend(self.replace(context, node, owner, &pods));
         }
-        // The stop may end the cluster's majority, without which no pod gets an endpoint.
+        // Wait until the replacements of the deleted pods are ready. The cluster may lose its
+        // majority when this member stops, and a pod that becomes ready after that gets no
+        // endpoint.
         for (owner, before) in &self.ready_before {
             if let Some(owner) = view.object(owner)
                 && count_pods(context, owner, |it| it.ready) < replicas_of(owner).min(*before)
@@ -206,7 +217,8 @@ impl Handover {
         progress
     }
 
-    /// Gives a fate to each active pod that has none yet.
+    /// Decides, for each active pod that is not in `fates` yet, whether it moves, fails over or
+    /// stays.
     fn decide(&mut self, view: &View, node: &str, pods: &[&PodEntry]) {
         let mut undecided = Vec::new();
         for entry in pods {
@@ -214,7 +226,8 @@ impl Handover {
             if !entry.is_active() || self.fates.contains_key(pod.key()) {
                 continue;
             }
-            // The claim's failover looks for room itself, once its copies have noticed the stop.
+            // Leave this pod out of the forecast. Its claim's failover checks for room itself, once
+            // the claim's copies have noticed that the node is stopping.
             if data_of(view, pod).place() == Place::Replicated
                 && reason_to_stay(view, pod, Occasion::Stop).is_none()
             {
@@ -256,6 +269,8 @@ impl Handover {
         let mut actions = Vec::new();
         for entry in pods {
             let pod = &entry.object;
+            // A ready pod keeps serving until its replacement is available, which takes an extra
+            // pod. If none is allowed, or the pod serves nobody, delete it first.
             if surge == 0 || !entry.pod.is_ready() {
                 let ready = count_pods(context, owner, |it| it.ready);
                 self.ready_before
@@ -282,6 +297,7 @@ impl Progress<'_> {
     }
 }
 
+/// Whether a member's node is about to take pods again, but still has a taint that keeps them away.
 fn is_any_node_returning(view: &View) -> bool {
     view.list(&NODES, None)
         .any(|node| is_member_node(node) && Node(&uncached_value_of(node)).has_outdated_taint())
@@ -307,7 +323,8 @@ fn is_daemon(pod: &Object) -> bool {
 fn is_at_quota(context: Context<'_>, set: &Object, pod: &Object) -> bool {
     let moving = count_pods(context, set, |it| it.moving);
     let active = count_pods(context, set, |it| it.active);
-    // The replacements of this set may themselves have filled the quota, and then all is well.
+    // A full quota is no obstacle if the set has already created its replacements. They may be what
+    // has filled it.
     let lacks_replacement = moving == 0 || active < replicas_of(set) + moving;
     // A pod that is exiting is about to make room.
     let is_any_exiting = count_pods(context, set, |it| it.terminating) > 0;

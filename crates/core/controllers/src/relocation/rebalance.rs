@@ -23,32 +23,38 @@ use crate::object::uncached_value_of;
 use crate::pod::Move;
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// How long a node must stay before it gets pods back. A laptop may only have been opened briefly.
+/// How long a node must have been back before pods are moved to it. A laptop, for example, may have
+/// been opened only briefly.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 /// The pause between two passes, and the most moves that may be in progress after one.
 const PASS_INTERVAL: Duration = Duration::from_secs(5);
 const MOVES_MAX: usize = 8;
-/// A pass reads all nodes and pods. In a larger cluster, a lost node's pods don't pile up anyway.
+/// Larger clusters are not rebalanced, because a pass reads all nodes and pods. They also need it
+/// less, since the pods of a lost node spread over many others.
 const NODES_MAX: usize = 32;
 
-/// Its only key stands for the whole cluster.
+/// Moves replicas to the nodes that have returned. It reconciles a single key, which stands for the
+/// whole cluster.
 #[derive(Debug, Default)]
 pub(crate) struct RebalanceController {
-    /// The members' nodes that took pods at the last reconcile.
+    /// The members' nodes that could accept new pods at the last reconcile.
     schedulable: BTreeSet<Arc<str>>,
-    /// Whether there has been a reconcile. To a new leader, the nodes have not all just returned.
+    /// Whether this controller has reconciled before. On a new leader `schedulable` starts empty,
+    /// which must not be mistaken for all nodes having just returned.
     has_begun: bool,
-    /// `None` if nothing is left to do until another node returns.
+    /// When the next pass is due, or `None` if nothing is left to do until another node returns.
     next_pass: Option<Instant>,
-    /// Each set's last move. One that has not helped is the last, so pods cannot move in circles.
+    /// The last move of each ReplicaSet. If it did not improve the spread, the set gets no further
+    /// move until another node returns, so that pods cannot move in circles.
     attempts: BTreeMap<ObjectKey, Attempt>,
 }
 
-/// The state before a move.
+/// The state of a ReplicaSet before a move, from which the next pass tells whether the move helped.
 #[derive(Debug)]
 struct Attempt {
     crowding: usize,
-    /// A pod that still has this revision was never marked.
+    /// The revision of the pod that was to move. If the pod still has it, the write that marks the
+    /// pod has failed, and the move can be tried again.
     pod_revision: Revision,
 }
 
@@ -121,6 +127,7 @@ impl RebalanceController {
                 continue;
             };
             let pod = pods[0];
+            // With a difference of only one replica, a move would just swap the two nodes' counts.
             let is_better = |other: &Arc<str>| spread.count_on(other) + 1 < pods.len();
             let attempt = Attempt {
                 crowding: spread.crowding(),
@@ -168,13 +175,15 @@ impl<'a> Spread<'a> {
         self.0.get(node).map_or(0, Vec::len)
     }
 
-    /// A measure that every useful move lowers.
+    /// Returns the sum of the squares of the nodes' pod counts, which falls as the spread becomes
+    /// more even. For example, three pods on one node give 9, and a split of two and one gives 5.
     fn crowding(&self) -> usize {
         self.0.values().map(|pods| pods.len().pow(2)).sum()
     }
 }
 
-/// Fake nodes and those of controller tests don't count, because Kubernetes moves no pod.
+/// Returns the members' nodes that can accept new pods. Fake nodes and those of controller tests
+/// are left out, because they should behave as in Kubernetes, which does not rebalance.
 fn schedulable_nodes(view: &View) -> BTreeSet<Arc<str>> {
     let takes_pods = |node: Node<'_>| {
         is_declared(node.json(), FEATURE_FAST_FAILOVER)

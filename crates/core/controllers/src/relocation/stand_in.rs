@@ -1,7 +1,9 @@
-//! Starts stand-ins for the pods of a suspect node, and evicts nothing.
+//! Starts stand-ins for the pods of a suspect node.
 //!
-//! A stand-in is the extra pod of a move whose old pod stays. If the node returns, the ReplicaSet
-//! deletes the stand-in again. If it is lost, the old pod is evicted, and the stand-in remains.
+//! A node that has been silent for a moment may well return, so it is too early to evict its pods.
+//! A stand-in is an extra pod on another node, which serves while the old pod stays. If the node
+//! returns, the ReplicaSet deletes the stand-in. If the node is lost, the old pod is evicted, and
+//! the stand-in remains as its replacement.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +29,7 @@ impl Controller for StandInController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::own(NODES),
-            // A pod may be bound to a node just before that becomes suspect.
+            // The scheduler may bind a pod to a node just before the node becomes suspect.
             Watch::of_latest(PODS, |view, pod| {
                 let is_suspect = NodeHealth::under(view, pod).is_some_and(|node| node.is_suspect);
                 Vec::from_iter(node_key(pod).filter(|_| is_suspect))
@@ -52,7 +54,9 @@ impl Controller for StandInController {
             return Outcome::default();
         }
 
-        // A stand-in takes no room that the node's other pods would get after its loss.
+        // Plan as if the node were lost, so that a stand-in does not take room that another of the
+        // node's pods would then get. If the plan preempts a pod, start no stand-ins at all,
+        // because a suspicion must be harmless if the node returns.
         let plan = Plan::new(context, &key.name);
         let is_harmless = !plan.preempts();
         let cause = format!("node {} does not respond", key.name);
@@ -73,7 +77,7 @@ impl Controller for StandInController {
         }
         Outcome {
             actions,
-            // Another node may make room.
+            // A pod that got no stand-in may fit later, when another node has room.
             requeue_after: Some(RECHECK_INTERVAL),
             ..Outcome::default()
         }

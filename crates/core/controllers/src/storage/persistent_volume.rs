@@ -130,7 +130,8 @@ fn former_volumes(view: &View, claim: &ObjectKey) -> Vec<ObjectKey> {
         .collect()
 }
 
-/// Returns the terminating claims that a pod may hold without naming them.
+/// Returns the database claims that are being deleted. Any pod may be keeping such a claim, because
+/// a pod opens a database without naming its claim in the spec.
 fn deleted_databases(view: &View, namespace: &str) -> impl Iterator<Item = ObjectKey> {
     // This runs for each change to a pod, so it skips the claims with other names.
     let claims = view

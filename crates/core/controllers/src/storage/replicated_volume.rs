@@ -39,15 +39,17 @@ pub(crate) struct ReplicatedVolumeController {
     clock_jumped_at: Option<Instant>,
 }
 
-/// What the controller remembers about one volume. Losing it only repeats Events and waits.
+/// What the controller remembers about one volume. If a change of leader loses it, the only effect
+/// is that Events are repeated and waits start over.
 #[derive(Debug, Default)]
 struct Memory {
-    /// The Events of the last reconcile that had nothing else to do.
+    /// The Events of the last reconcile that produced nothing but Events. They are not recorded
+    /// again while they stay the same.
     reported: Vec<Action>,
     patience: Patience,
 }
 
-/// A volume with everything that the controller decides on.
+/// A volume, with all the state that the controller needs to decide about it.
 #[derive(Debug)]
 struct Situation<'a> {
     /// The object that gets the volume's Events: its claim, or else the volume itself.
@@ -115,14 +117,15 @@ pub(super) fn eligible_nodes<'a>(
     class: StorageClass<'a>,
 ) -> impl Iterator<Item = (&'a str, NodeState)> {
     view.list(&NODES, None)
-        // The label saves decoding thousands of workers and fake nodes.
+        // Only full members hold copies. Checking their label first avoids decoding thousands of
+        // workers and fake nodes.
         .filter(|node| node.metadata().labels.contains_key(CONTROL_PLANE_ROLE))
         .filter(move |node| class.allows(&node.metadata().labels))
         .filter_map(|node| Some((&*node.key().name, NodeState::stored(node)?)))
         .filter(|(_, state)| state.eligible)
 }
 
-/// Only a local volume has a node, so this needs no decoding.
+/// Rules out local volumes without decoding them: only they have the attribute that names a node.
 fn may_be_replicated(volume: &Object) -> bool {
     volume.attribute(attribute::NODE).is_empty()
 }
@@ -179,7 +182,8 @@ fn decide(
 
     let next = replicated.placement.reconcile(&situation.observed);
     if next != replicated.placement {
-        // The patch applies only to the revision that was read, which the rules depend on.
+        // The rules are only safe if the placement has not changed since it was read, so the patch
+        // is conditional on the volume's revision.
         let mut actions = vec![annotate(object, &placement_annotations(&next))];
         let events = situation.describe_change(&next).into_iter();
         actions.extend(events.map(|event| event.after([object.key().clone()])));
@@ -207,7 +211,8 @@ fn annotate(volume: &Object, annotations: &Value) -> Action {
 }
 
 fn pods_of<'a>(view: &'a View, claim: &ObjectKey) -> Vec<&'a Arc<Object>> {
-    // A pod that was deleted without grace may stay for its finalizers, but no longer counts.
+    // A pod that was deleted by force can remain in the API because of its finalizers, but it no
+    // longer counts as a user of the claim.
     let is_running = |pod: &Object| {
         !node_of(pod).is_empty()
             && !is_terminal(pod.attribute("status.phase"))
@@ -230,7 +235,8 @@ fn observe(view: &View, volume: PersistentVolume<'_>, replicated: &ReplicatedVol
             ..state
         })
     });
-    // A volume may use any node if its class is gone, or is the one from before a conversion.
+    // The class restricts the nodes only if it is a replicated one. It may have been deleted, or
+    // the volume may have been converted from a local one and still name its old class.
     let class = view
         .typed::<Value>(&storage::class_of(volume.json()))
         .filter(|class| StorageClass(class).provisioner() == REPLICATED_DRIVER);
@@ -241,8 +247,11 @@ fn observe(view: &View, volume: PersistentVolume<'_>, replicated: &ReplicatedVol
 }
 
 impl Situation<'_> {
-    /// The node whose pods get the volume. The writer keeps it while it has pods, so that a pod that
-    /// is shutting down can finish its writes.
+    /// Returns the node whose pods may use the volume.
+    ///
+    /// That is the writer's node for as long as it has any such pod, so that a terminating pod can
+    /// finish its writes. Otherwise it is the node of the oldest pod that is not terminating, among
+    /// the nodes that have a copy or may get one.
     fn host(&self) -> Option<&str> {
         let is_usable = |node: &&str| self.observed.nodes.contains_key(*node);
         let writer = self
@@ -253,18 +262,20 @@ impl Situation<'_> {
         writer.or_else(|| staying.find_map(|pod| Some(node_of(pod)).filter(is_usable)))
     }
 
+    /// Returns where the volume needs its writer.
     fn demand(&self, volume: PersistentVolume<'_>, claim: PersistentVolumeClaim<'_>) -> Demand {
         if let Some(host) = self.host() {
             return Demand::Node(host.to_owned());
         }
-        // A restore writes the files on this node.
+        // A restore is about to write the volume's files, on the node that its order names.
         if let Some(order) = volume.pending_move() {
             return Demand::Node(order.to);
         }
         if claim.is_database() {
             return Demand::Anywhere;
         }
-        // The scheduler holds a place for the first pod there.
+        // The scheduler has reserved room for the claim's first pod on the selected node, so a new
+        // volume needs a copy there.
         match claim.metadata().annotations().get(SELECTED_NODE) {
             Some(node) if self.placement.copies.is_empty() => Demand::Node(node.to_owned()),
             _ => Demand::Nowhere,
@@ -346,7 +357,7 @@ impl Situation<'_> {
         })
     }
 
-    /// Returns the Events for states that no action of the controller can end.
+    /// Returns warnings about the problems that the controller cannot solve itself.
     fn warnings(&self) -> Vec<Action> {
         let mut events = Vec::new();
         match self.placement.outage(&self.observed) {
@@ -379,7 +390,8 @@ impl Situation<'_> {
         events
     }
 
-    /// Whether all pods on a node are terminating, as in every handover.
+    /// Whether all of the claim's pods on a node are terminating. That is a normal step when the
+    /// claim moves to another node, so the pods that wait for it need no warning.
     fn is_being_vacated(&self, node: &str) -> bool {
         let mut there = self.pods.iter().filter(|pod| node_of(pod) == node);
         there.all(|pod| pod.is_terminating())

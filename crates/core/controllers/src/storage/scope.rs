@@ -21,10 +21,10 @@ use serde_json::Value;
 
 /// The maximum length of a scope, which is the same as for an object name.
 pub const CHARS_MAX: usize = 253;
-/// How the name of every claim begins that a pod can open as a database.
+/// The prefix of the name of every claim that a pod can open as a database.
 pub const DATABASE_PREFIX: &str = "sqlite";
-/// The annotation of a database's claim that has its `serviceAccount`, `scope`, `label` and
-/// `workload` as JSON.
+/// The annotation that records whose database a claim holds, as JSON with the fields
+/// `serviceAccount`, `scope`, `label` and `workload`.
 pub const DATABASE_ORIGIN: &str = "coracle.dev/database-origin";
 /// The resources whose objects create pods.
 pub(super) const WORKLOADS: [GroupResource; 7] = [
@@ -76,8 +76,11 @@ pub fn database_users<'a>(
     })
 }
 
-/// Returns a workload that holds a database which was deleted while in use. Otherwise a forgotten
-/// deletion would finish between two of its pods, and the next would start on an empty database.
+/// Returns a workload that keeps a database's claim from being removed, if the claim was deleted
+/// while in use.
+///
+/// If only pods kept the claim, a deletion that the user has long forgotten could finish in a
+/// moment between two pods. The next pod would then start with an empty database.
 pub fn holding_workload<'a>(view: &'a View, claim: &Object) -> Option<&'a Arc<Object>> {
     let value = claim.value(None);
     if !AnyObject(&value)
@@ -108,10 +111,10 @@ pub struct Owner {
     pub workload: Option<String>,
 }
 
-/// A bucket or a database that a workload has had under another [`Owner`].
+/// The error for a workload whose data in a bucket or a database belongs to an earlier [`Owner`].
 #[derive(Debug)]
 pub struct LeftBehind<T> {
-    /// `KIND/NAME`.
+    /// The workload, as `KIND/NAME`.
     pub workload: String,
     pub data: T,
 }
@@ -151,7 +154,8 @@ impl Owner {
         Self::of_template(workload, workload_scope(kind, &workload.key().name))
     }
 
-    /// `holder` is a workload, or one of the objects that record its revisions.
+    /// Returns the owner of the pods that the template in `holder` describes. `holder` is a
+    /// workload, or one of the objects that record its revisions.
     fn of_template(holder: &Object, workload: String) -> Option<Self> {
         let value = holder.value(None);
         let template = TEMPLATE_PATHS
@@ -178,7 +182,7 @@ impl Owner {
         (is_dns_label(account) && is_dns_label(label) && is_dns_subdomain(&name)).then_some(name)
     }
 
-    /// Returns whether some label may lead this owner's pods to a database's claim.
+    /// Returns whether this owner's pods could open the claim's database, under any label.
     pub fn may_open(&self, claim: &Object) -> bool {
         let name = &*claim.key().name;
         if let Some((_, label)) = name.rsplit_once('.') {
@@ -190,19 +194,24 @@ impl Owner {
         if !digest.is_some_and(|digest| digest.chars().all(|c| c.is_ascii_hexdigit())) {
             return false;
         }
-        // A digest cannot be reversed, so without its origin the claim may be anyone's.
+        // A digest cannot be reversed. If the claim does not record its origin, assume that it may
+        // belong to this owner.
         origin_of(claim)
             .is_none_or(|it| it["serviceAccount"] == self.account && it["scope"] == self.scope)
     }
 
-    /// Refuses a new, empty bucket or database to a workload that has data under another
-    /// ServiceAccount or scope. Whoever changes those does not expect to lose it.
+    /// Checks that a workload may start with a new, empty bucket or database.
     ///
-    /// Call it only if this owner has no such data. `find` looks for that of a former owner.
+    /// Changing a workload's ServiceAccount or scope gives it different buckets and databases,
+    /// which the user may not expect. So an empty one is refused if the workload has data under a
+    /// former owner.
+    ///
+    /// Call this only if the current owner does not have the bucket or database yet. `find` looks
+    /// for it under a former owner.
     ///
     /// # Errors
     ///
-    /// Returns what `find` has found for the latest of them.
+    /// Returns what `find` has found for the most recent former owner that has the data.
     pub fn check_may_start_empty<T>(
         &self,
         view: &View,
@@ -219,8 +228,9 @@ impl Owner {
         })
     }
 
-    /// Returns the other owners that a workload may have had, the latest first. Its databases and
-    /// its revisions tell, and it may have begun with the defaults.
+    /// Returns the other owners that a workload may have had, the latest first. They are found in
+    /// the origins of its databases and in its old revisions. The defaults are included too,
+    /// because the workload may have started with them.
     fn former(&self, view: &View, namespace: &str, workload: &str) -> Vec<Self> {
         let (kind, name) = workload.split_once('.').unwrap_or_default();
         let object = WORKLOADS
@@ -257,7 +267,9 @@ impl Owner {
         }
 
         former.push(Self::new("", &Value::Null, self.workload.clone()));
-        // During a rollout, the old pods must not be refused for what the new ones have written.
+        // During a rollout, the workload's current template is newer than this pod's. Its owner is
+        // not a former one, and the old pods must not be refused because the new ones have written
+        // data.
         let current = object.and_then(|it| Self::of_workload(view, it));
         former.retain(|owner| owner != self && Some(owner) != current.as_ref());
         former
@@ -273,7 +285,8 @@ impl Owner {
         let chosen = pod["metadata"]["annotations"][KEY_VALUE_SCOPE].as_str();
         let implied = workload.as_deref().filter(|_| account == "default");
         let scope = chosen.or(implied).unwrap_or_default();
-        // Nothing validates an owner's name, and older pods may have any annotation.
+        // The name of a pod's owner is not validated, and older pods may have any annotation. So
+        // replace the characters that a scope must not contain.
         let plain = |c| if is_plain_char(c) { c } else { '-' };
         Self {
             account: account.to_owned(),

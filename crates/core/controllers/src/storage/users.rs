@@ -14,8 +14,9 @@ use super::persistent_volume::uses;
 
 /// Returns the scheduled pods that may have a volume mounted, and have not terminated.
 ///
-/// A pod names only its claim. If someone removes that claim's finalizer, the claim disappears under
-/// the pod, and another may take its name. Only pods that start afterward get the new one's volume.
+/// A pod names its claim, not its volume. If someone removes the claim's finalizer, the claim
+/// disappears while the pod is running, and a new claim may take its name. The pods that started
+/// before that still use the old volume.
 pub fn volume_users(view: &View, volume: &Object) -> Vec<Arc<Object>> {
     let Some(claim) = storage::claim_of(volume) else {
         return Vec::new();

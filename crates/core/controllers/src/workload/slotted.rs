@@ -34,7 +34,8 @@ pub(crate) struct Kind {
     pub(crate) failed_reason: &'static str,
 }
 
-/// The input of a kind's decision.
+/// The state of a set in one reconcile, from which the StatefulSet or DaemonSet controller decides
+/// what to do.
 #[derive(Debug)]
 pub(crate) struct Round<'a> {
     pub(crate) context: Context<'a>,
@@ -42,7 +43,8 @@ pub(crate) struct Round<'a> {
     pub(crate) history: History,
     /// All pods of the set.
     pub(crate) pods: Vec<PodEntry>,
-    /// The terminated pods whose backoff has expired. The kind deletes them.
+    /// The terminated pods whose backoff has expired. The StatefulSet or DaemonSet controller
+    /// deletes them.
     pub(crate) terminated: Vec<PodEntry>,
 }
 

@@ -152,7 +152,8 @@ impl Eviction {
             if !matches!(round, EvictionRound::Measuring { since, .. } if now < since + SHORTAGE_MIN)
             {
                 self.last_shortage.insert(signal.condition(), now);
-                // Keep the first amounts, or each measurement would write the Node's status.
+                // Keep the amounts from the start of the shortage. They are part of the condition's
+                // message, so updating them would write the Node's status after each measurement.
                 let cause = context.shared.pressure.entry(signal.condition());
                 cause.or_insert_with(|| shortage.describe());
                 round = match round {
@@ -198,7 +199,8 @@ impl Eviction {
                 },
             );
         }
-        // A round decodes the pods, and a node under pressure can least afford to keep them so.
+        // An eviction round decodes the pods. Free that memory again, since the node is already
+        // short of resources.
         if !self.reclaims.is_empty() {
             pods.rest_all();
         }

@@ -175,8 +175,10 @@ impl Pods {
     }
 
     /// Returns whether a node that was unreachable should wait for its deleted pods to stop before
-    /// it reports Ready. The taint stays in the meantime, so the node must not wait if that could
-    /// evict another pod.
+    /// it reports Ready.
+    ///
+    /// The node keeps its `NoExecute` taint while it waits. So it only waits if every other running
+    /// pod tolerates that taint without a time limit, and thus cannot be evicted.
     pub(super) fn delay_return(&self) -> bool {
         let taint = Taint {
             key: UNREACHABLE.into(),
@@ -421,7 +423,9 @@ impl Pods {
             return;
         };
         if self.shutdown.has_begun() {
-            // A pod that was bound at the last moment must be able to leave, and starts nothing.
+            // A node that is shutting down starts no new pods. But a pod that was bound at the last
+            // moment and then deleted needs a worker, which confirms the deletion without starting
+            // anything.
             let is_deleted = |uid: &Uid, pod: &mut Arc<PodView>| {
                 pod.object.is_terminating() && self.saved.iter().all(|saved| saved.uid != *uid)
             };
@@ -451,7 +455,8 @@ impl Pods {
             } else {
                 self.touched.insert(uid.clone());
             }
-            // Most of these pods wait many steps for their turn.
+            // Most of these pods wait many steps before they are advanced, so free their decoded
+            // JSON until then.
             rest(&mut worker, &mut self.ledger);
             self.workers.insert(uid, Box::new(worker));
         }
@@ -491,12 +496,16 @@ impl Pods {
         }
     }
 
+    /// Tells the driver which instances are shown as running in their pods' status, although they
+    /// did not survive the restart.
     fn report_restored(&self, context: &mut Context<'_>) {
         let listed = self.seen.iter().filter_map(|uid| self.workers.get(uid));
         let outdated = listed.filter_map(|worker| worker.outdated_instance());
         context.out.push(Output::Restored(outdated.collect()));
     }
 
+    /// Removes what the first listing shows to be obsolete: the pods that were deleted while the
+    /// agent was down, and sandboxes without a pod.
     fn find_leftovers(&mut self, context: &mut Context<'_>) {
         let seen = std::mem::take(&mut self.seen);
         for (uid, worker) in self
@@ -792,6 +801,8 @@ impl Pods {
         });
     }
 
+    /// Returns the next pod to advance. It skips the pods that are paused or queued for a restart,
+    /// which are marked again when they resume or their turn comes.
     fn next_to_advance(&mut self) -> Option<Uid> {
         if let Some(uid) = self.restarts.due() {
             self.begin_restart(&uid, self.now);

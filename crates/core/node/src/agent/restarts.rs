@@ -1,13 +1,14 @@
-//! The order in which a restarted node brings back its pods of libraries.
+//! The order in which a restarted node starts its library pods, which only run when they are
+//! called.
 //!
-//! A node may have thousands. If they all began together, each step of each pod would wait behind
-//! the same step of all others, and none would take calls before the last one does.
+//! A node may have thousands of them. If they all started together, they would go through each step
+//! together, and none could take calls until the last one was ready. So only a few start at a time.
 
 use std::collections::BTreeSet;
 
 use coracle_api::Uid;
 
-/// How many of these pods restart at once, apart from those that a call is waiting for.
+/// How many library pods restart at once. A pod for which a call is waiting starts regardless.
 const RESTARTING_MAX: usize = 8;
 
 #[derive(Debug, Default)]

@@ -31,11 +31,13 @@ type Workers = BTreeMap<Uid, Box<PodWorker>>;
 /// The pods that a shutdown terminates. Each scope includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ShutdownScope {
-    /// The pods with data that outlives a cluster in memory, such as a bind mount.
+    /// The pods with data outside the cluster's own claims, such as a bind mount. Such data remains
+    /// even if the cluster is only kept in memory.
     DataOutsideCluster,
     /// All pods with data.
     Data,
-    /// The remaining pods too. They get a short time, and killing one is no failure.
+    /// All other pods too. They get only a short time to exit, and killing one does not count as a
+    /// failure.
     All,
 }
 
@@ -44,7 +46,8 @@ pub enum ShutdownScope {
 pub struct ShutdownProgress {
     /// The pods that have yet to exit.
     pub remaining: Vec<ObjectKey>,
-    /// The pods that write data, and have not exited by themselves in their time.
+    /// The pods that write data and had to be killed, because they did not exit within their grace
+    /// period.
     pub killed: Vec<ObjectKey>,
     /// The services that the remaining pods depend on. `None` until the shutdown has begun.
     pub needed: Option<BTreeSet<ServiceName>>,
@@ -74,7 +77,8 @@ struct Leaving {
     grace: Duration,
     service: Option<ServiceName>,
     dependencies: Vec<ServiceName>,
-    /// When the shutdown goes on without the pod's exit. `None` until the pod has had its turn.
+    /// When the shutdown stops waiting for the pod's exit. `None` until the pod has been told to
+    /// stop.
     abandon_at: Option<Instant>,
 }
 
@@ -121,7 +125,8 @@ impl Shutdown {
             .min()
     }
 
-    /// Replaces the services that must wait for pods on other nodes.
+    /// Sets the services that must keep running for now, because pods on other nodes depend on
+    /// them.
     pub(super) fn hold(&mut self, services: BTreeSet<ServiceName>, now: Instant) {
         self.held = services;
         self.held_until = now + HOLD_TIME;
@@ -148,9 +153,11 @@ impl Shutdown {
                 continue;
             }
             let pod = Leaving::new(worker, scope, &context.shared.objects);
-            // What it depends on may have data, here or on another node.
+            // A pod that depends on a service stops early even if it has no data. That service may
+            // have data, here or on another node, and cannot stop before the pod.
             let goes_now = scope == ShutdownScope::All || !pod.dependencies.is_empty();
-            // Libraries have no program that could act on a signal, and a host may have thousands.
+            // A library pod is stopped only if it has data. It has no running program that could
+            // react to a signal, and a host may have thousands of them.
             if pod.has_data || (goes_now && !worker.pod().has_only_libraries()) {
                 self.remaining.insert(uid.clone(), pod);
             }
@@ -164,7 +171,8 @@ impl Shutdown {
             self.held.clear();
         }
         let mut terminated = Vec::new();
-        // A pod without a running container is done at once, which may give another its turn.
+        // A pod without a running container is done at once, which may allow the pods that it
+        // depends on to stop. So repeat until no further pod is due.
         loop {
             self.forget_exited(workers, now);
             let next = self.next_to_terminate(now);
@@ -215,7 +223,8 @@ impl Shutdown {
                 .as_ref()
                 .is_some_and(|it| self.held.contains(it))
         };
-        // No Compose file has a cycle, but anyone can write the annotation.
+        // A valid Compose file has no cycle of dependencies, but anyone can write the annotation.
+        // The pods of a cycle would wait for each other.
         let has_cycle = self.remaining.values().all(is_needed);
         let must_wait = |pod: &Leaving| is_held(pod) || (is_needed(pod) && !has_cycle);
         let is_late = now >= self.deadline;
@@ -235,7 +244,7 @@ impl Leaving {
         data.volumes.retain(|volume| match scope {
             ShutdownScope::DataOutsideCluster => is_outside_cluster(volume, objects),
             ShutdownScope::Data => true,
-            // The earlier scope has taken every pod whose data will last.
+            // The pods whose data will last were already stopped under an earlier scope.
             ShutdownScope::All => false,
         });
         let has_data = data.needs_orderly_exit();
@@ -243,7 +252,7 @@ impl Leaving {
         Self {
             key: view.key.clone(),
             has_data,
-            // With a grace period of zero, the owner has asked for the kill.
+            // A grace period of zero means that the pod's author wants it killed at once.
             needs_time_to_save: is_writer && !view.grace().is_zero(),
             grace: if has_data {
                 view.grace()

@@ -31,13 +31,16 @@ impl Container {
         if !self.is_alive() || self.instance != Some(id.instance) {
             return;
         }
-        // Many programs exit with 0 on their signal, and have not finished. They count as lost, as
-        // they do after a complete shutdown, which removes them.
+        // An earlier agent's shutdown told this instance to stop. Many programs then exit with 0
+        // although their work is unfinished, so this must not count as a success. Treat the
+        // instance as lost, as it would be if the shutdown had completed and removed it.
         if exit.code == 0 && self.interrupted == Some(id.instance) {
             exit.code = Exit::KILLED;
             exit.reason = Some(reasons::CONTAINER_STATUS_UNKNOWN.into());
             exit.message = Some(NODE_RESTARTED.into());
         }
+        // A kill that neither the agent nor a limit explains came from outside, such as a fault in
+        // a simulation.
         let is_killed = exit.code == Exit::KILLED && exit.reason.is_none() && self.stop.is_none();
         if is_killed && id.instance < context.shared.config.quick_restarts_max {
             self.crash_loop.restart();

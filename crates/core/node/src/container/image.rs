@@ -100,7 +100,8 @@ impl Container {
         };
         let is_fetching = pull.fetching;
         self.leave_queue();
-        // The cause of an earlier failure says more than the queue does.
+        // If the status already shows why an earlier pull failed, keep that. It is more useful than
+        // the name of the queue.
         if let Some(queue) = pull.queue.as_ref().filter(|_| self.waiting.is_none()) {
             let message = format!("Image {:?} is waiting for {queue}", self.image());
             self.waiting = Some((reasons::CONTAINER_CREATING, message));
@@ -220,8 +221,11 @@ impl Container {
         self.unmounted_volumes = unmounted;
     }
 
-    /// Compose projects and `coracle run` promise to keep an image's volumes, as Docker does. But
-    /// they cannot create claims for an image that only the nodes can pull.
+    /// Checks that a pod from Compose or `coracle run` has a mount for each `VOLUME` of its image.
+    ///
+    /// Both promise to keep an image's volumes, as Docker does. But if only the nodes can pull the
+    /// image, they do not know its volumes and cannot create claims for them. The container then
+    /// fails to start instead of losing data.
     pub(super) fn check_volumes_are_kept(&self, pod: &PodView) -> Result<(), ConfigError> {
         let manager = pod.metadata().labels.get(MANAGED_BY_LABEL);
         let is_promised = matches!(

@@ -519,8 +519,11 @@ impl Container {
             .is_some_and(|end| end.reason == reasons::RESTARTING_ALL_CONTAINERS)
     }
 
-    /// Explains the stop in progress, unless the pod's status does. The exit code alone would look
-    /// like a crash, and the Event `Killing` can be dropped.
+    /// Returns a message that explains why the agent is stopping the container, unless the pod's
+    /// status already shows that.
+    ///
+    /// Without it, the exit code would look like a crash. The Event `Killing` has the reason too,
+    /// but Events can be dropped.
     pub(super) fn stop_message(&self) -> Option<String> {
         let failed = match self.stop?.reason {
             StopReason::PodTerminating | StopReason::PodRestarts => return None,
@@ -537,7 +540,7 @@ impl Container {
         self.probers.iter_mut().for_each(probe::Prober::abandon);
     }
 
-    /// Gives back the time for which the container was paused.
+    /// Postpones the container's probes and stop deadlines by the time for which it was paused.
     pub(crate) fn postpone(&mut self, lost: Duration) {
         for prober in &mut self.probers {
             prober.postpone(lost);
@@ -635,7 +638,8 @@ fn expanded(
     spec: &Spec,
     pod: &PodView,
 ) -> Result<ProbeAction, HandlerError> {
-    // Most commands have no reference, and need not decode the spec of an idle pod.
+    // Most commands contain no reference. Checking for that first avoids decoding the spec of an
+    // idle pod.
     if let ProbeAction::Exec { command } = &mut action
         && command.iter().any(|word| word.contains('$'))
     {

@@ -112,9 +112,11 @@ impl Container {
         };
     }
 
-    /// Returns whether a checkpoint must record the instance before it starts. Otherwise the agent
-    /// could run it a second time after a crash. A container with the policy `Always` runs again
-    /// anyway, so it also starts if the disk fails.
+    /// Returns whether the instance may only start once a checkpoint has recorded it.
+    ///
+    /// Without the record, an agent that restarts after a crash could run the container a second
+    /// time. That does no harm under the policy `Always`, so such a container starts even if the
+    /// checkpoint cannot be written.
     pub(crate) fn has_recorded_start(&self) -> bool {
         self.instance.is_some() && self.restart_rules.policy() != RestartPolicy::Always
     }

@@ -1,4 +1,5 @@
-//! A node without a machine, which is whatever its Node object says.
+//! Supports nodes without a machine, which take their resources and properties from their Node
+//! object.
 
 use coracle_api::Quantity;
 use serde_json::Value;
@@ -9,13 +10,14 @@ use crate::NodeConfig;
 pub(super) const FIELDS: [&str; 3] = ["capacity", "allocatable", "nodeInfo"];
 
 impl NodeConfig {
-    /// Takes the resources and the architecture from a Node, and makes the agent do so after every
-    /// change. What the Node does not state keeps its value, except for devices.
+    /// Takes the resources and the architecture from a Node, and makes the agent do so again
+    /// whenever the Node changes. A setting that the Node lacks keeps its value, except that
+    /// devices are removed.
     pub fn follow(&mut self, node: &Value) {
         self.follows_object = true;
         let status = &node["status"];
         self.extended.retain(|name, _| name == "ephemeral-storage");
-        // Pods are admitted against `allocatable`, so it comes last.
+        // Pods are admitted against `allocatable`, so read it last, to override `capacity`.
         for (name, amount) in entries(&status["capacity"]).chain(entries(&status["allocatable"])) {
             let Some(Ok(amount)) = amount.as_str().map(str::parse::<Quantity>) else {
                 continue;
@@ -35,7 +37,8 @@ impl NodeConfig {
     }
 }
 
-/// Returns the entries of [`FIELDS`] that the agent's status has and the stated one lacks, or null.
+/// Returns the entries of [`FIELDS`] that the agent's `own` status has and the Node's `stated`
+/// status lacks, or null if there are none.
 pub(super) fn unstated(own: &Value, stated: &Value) -> Value {
     let is_empty = |value: &Value| value.is_null() || value == "";
     let mut missing = Value::Null;

@@ -1,7 +1,8 @@
-//! A pod that the driver has paused for a backup.
+//! Pauses and resumes a pod, which the driver does for a backup.
 //!
-//! It cannot answer a probe or save its data, and is not to blame for that. So the agent leaves it
-//! alone, and afterwards gives it back the time that it has lost.
+//! A paused pod cannot answer a probe or save its data, and must not be restarted or killed for
+//! that. So the agent does not advance the pod while it is paused, and afterwards postpones its
+//! deadlines by the length of the pause.
 
 use coracle_base::Instant;
 

@@ -24,7 +24,8 @@ pub(crate) struct Predecessor {
 
 /// Returns the claims and the paths to which a pod writes.
 pub(super) fn written_by(pod: &PodView) -> Box<[Source]> {
-    // Only the places depend on the claims' volumes, which may not be known yet.
+    // The claims' volumes may not be known yet. They only determine where the data is kept, which
+    // does not matter here, so the lookup can return `None`.
     let volumes = PodData::of(Pod(pod.value()), |_| None).volumes.into_iter();
     let written = volumes.filter(|volume| volume.is_written);
     written.map(|volume| volume.source).collect()
@@ -43,7 +44,8 @@ impl PodWorker {
         if self.written.is_empty() || !self.is_preparing() || self.has_running_container() {
             return None;
         }
-        // One tenant must not be able to hold back another's pods.
+        // Only pods of the same namespace count, so that one tenant cannot delay the pods of
+        // another.
         let is_neighbor = |other: &Self| other.pod.namespace() == self.pod.namespace();
         let mut exiting = others.filter(|other| other.is_exiting() && is_neighbor(other));
         exiting.find_map(|other| {

@@ -19,7 +19,8 @@ use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
 /// The initial and maximum backoff between attempts to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// How long a pod of libraries may take to restart before it reports that it is not ready.
+/// How long the status of a restarting pod of library containers is held back. If the restart takes
+/// longer, the pod is reported as not ready.
 const RESTART_WAIT: Duration = Duration::from_secs(1);
 
 /// The only field that is read from a response.
@@ -78,9 +79,11 @@ pub(super) struct Report {
     backoff: Backoff,
     /// When the next patch is due: once no other input is waiting, or after a backoff.
     due: Option<Instant>,
-    /// Whether `due` is the end of [`RESTART_WAIT`].
+    /// Whether the status is being held back for a restart. `due` is then the end of
+    /// [`RESTART_WAIT`].
     awaits_restart: bool,
-    /// Whether the API server has an earlier agent's status, and this one has nothing to add.
+    /// Whether the status in the API was written by an earlier agent and is still accurate, so that
+    /// no patch is needed.
     inherited: bool,
     /// The pod, if its status was already final when the agent started. That status never changes.
     frozen: Option<Arc<Object>>,
@@ -92,7 +95,8 @@ pub(super) struct Report {
 enum Sent {
     Status(Summary),
     Delete,
-    /// Either, with an effect that a recovery may have undone.
+    /// A status or a deletion that was sent before the cluster was recovered. The recovery may have
+    /// undone it, so its response does not count as an acknowledgment.
     BeforeRecovery,
 }
 
@@ -197,14 +201,19 @@ impl PodWorker {
         }
     }
 
-    /// Notes that the watch has shown an older revision than the worker has. Either a member lags,
-    /// or a recovery has lost an earlier agent's status. Sending it again is right in both cases.
+    /// Notes that the watch has delivered an older revision of the pod than the worker has.
+    ///
+    /// Either the member that serves the watch is lagging, or a recovery has lost the status that
+    /// an earlier agent wrote. Sending the status again is correct in both cases.
     pub(crate) fn older_revision_seen(&mut self) {
         self.report.inherited = false;
     }
 
-    /// Holds the status back until the pod is ready again. Each status in between would change its
-    /// ReplicaSet and Deployment too, and make its calls wait for one more write.
+    /// Holds back the status of a restarting pod until it is ready again, for at most
+    /// [`RESTART_WAIT`].
+    ///
+    /// Reporting the states in between would also change the status of the pod's ReplicaSet and
+    /// Deployment, and calls to the pod would have to wait for one more write.
     pub(crate) fn begin_restart(&mut self, now: Instant) {
         self.report.awaits_restart = true;
         self.report.due = Some(now + RESTART_WAIT);
@@ -247,7 +256,9 @@ impl PodWorker {
             return;
         }
         if let Some(frozen) = &self.report.frozen {
-            // Only a recovery takes a final phase back. The pod would then look as if it ran.
+            // A pod that had ended before the agent started needs no report, unless a recovery has
+            // lost its final status. The pod would then seem to be running, so send that status
+            // again.
             let may_be_lost = !self.report.inherited || !self.pod.is_terminal();
             if may_be_lost && self.report.acknowledged.is_none() {
                 let status = Pod(&value_of(frozen)).status().json().clone();
@@ -285,7 +296,8 @@ impl PodWorker {
             containers: &self.containers,
             address: self.address,
             started_at: self.started_at,
-            // Adopted containers have their sandbox before the runtime confirms it.
+            // A pod whose running containers were adopted evidently has a sandbox, even if the
+            // runtime has not confirmed that yet.
             sandboxed: self.sandbox == Sandbox::Ready
                 || (self.sandbox == Sandbox::Creating && self.has_running_container()),
             initialized: self.initialized || self.initializes_again(),

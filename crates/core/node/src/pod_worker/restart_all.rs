@@ -111,8 +111,8 @@ impl PodWorker {
         );
     }
 
-    /// Stops the containers gracefully while a replicated volume still has its majority. They start
-    /// again once the volume can be mounted.
+    /// Stops the containers because a replicated volume is about to lose its majority, so that they
+    /// can still save their data. They start again once the volume can be mounted.
     pub(super) fn begin_pause(&mut self, volume: &str, context: &mut Context<'_>) {
         if self.restart.remounts {
             return;
@@ -180,8 +180,9 @@ impl PodWorker {
             {
                 container.advance_if_running(&self.pod, address, context);
             } else {
-                // An exit on the signal must not count as a success. A container that has started
-                // only now has nothing to save.
+                // Reset the container, so that its exit in response to the stop signal does not
+                // count as a successful completion. A container that has started only after the
+                // pause began has nothing to save, and is reset too.
                 container.reset(&self.pod, context);
             }
         }

@@ -77,7 +77,8 @@ pub(super) struct VolumeState {
 }
 
 impl VolumeState {
-    /// Whether the runtime has a mount of a replicated volume that no container may start with.
+    /// Whether the runtime's mount of a replicated volume is no longer valid, because the volume
+    /// has a new epoch, has another writer or is paused. No container may start with such a mount.
     fn is_superseded_by(&self, desired: &Result<VolumeSource, VolumeError>) -> bool {
         self.epoch.is_some_and(|mounted| match desired {
             Ok(VolumeSource::Replicated { epoch, .. }) => *epoch != mounted,
@@ -407,7 +408,7 @@ impl PodWorker {
                     volume: volume.name().into(),
                     source: source.clone(),
                 }),
-                // These usually pass within a moment, which is not worth a warning.
+                // These errors usually clear up within a moment, so they are not worth a warning.
                 Err(VolumeError::DirectoryPending | VolumeError::NotWriter) => {}
                 Err(error) => self.mount_failed(volume.name(), error, context),
             }
@@ -468,7 +469,8 @@ impl PodWorker {
             }
         }
         match result {
-            // The pause began while the runtime was mounting the volume.
+            // The volume was paused while the runtime was mounting it, so containers must not use
+            // the mount.
             Ok(()) if matches!(volume.desired, Err(VolumeError::Paused(_))) => {}
             Ok(()) => volume.written = true,
             Err(error) => {
@@ -481,7 +483,8 @@ impl PodWorker {
                     RETRY
                 };
                 volume.retry = Some(context.now.mono + wait);
-                // An earlier success may have been for an earlier epoch.
+                // A replicated volume has to be mounted again in each epoch, so an earlier success
+                // does not count.
                 volume.written &= !is_replicated;
                 self.mount_failed(name, &error, context);
                 if is_replicated && self.step == Step::Running {

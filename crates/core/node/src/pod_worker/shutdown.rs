@@ -2,8 +2,11 @@
 //!
 //! The containers get their `preStop` hooks, signals and grace period as in a deletion. But their
 //! exits are neither reported nor checkpointed. The pod would otherwise never run again, and a Job
-//! that exits with 0 on SIGTERM would count as complete. The checkpoint only marks them as
-//! interrupted, because the process may be killed, and the next agent may then see those exits.
+//! that exits with 0 on SIGTERM would count as complete.
+//!
+//! The checkpoint only marks the containers as interrupted. If the agent's process is killed during
+//! the shutdown, the next agent may find them exited, and the mark tells it that the shutdown was
+//! the cause.
 
 use std::time::Duration;
 
@@ -21,7 +24,8 @@ impl PodWorker {
         self.was_killed
     }
 
-    /// Begins the termination. A pod that is already terminating ends as usual, but in time.
+    /// Begins to stop the pod, within `grace`. A pod that was already terminating ends for good as
+    /// usual, but its remaining grace period is limited to `grace` too.
     pub(crate) fn shut_down(&mut self, grace: Duration, context: &mut Context<'_>) {
         self.was_killed = false;
         if matches!(self.step, Step::Preparing | Step::Running)

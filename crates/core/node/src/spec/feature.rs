@@ -381,7 +381,7 @@ fn check_rules(
 fn find(value: &Value, path: &str, applies: fn(&Value) -> bool) -> Option<String> {
     let (first, rest) = path
         .split_once('.')
-        // The name of a resource has a dot in its domain.
+        // A key can itself contain a dot, as in `coracle.dev/fuel`, so try the whole path first.
         .filter(|_| value.get(path).is_none())
         .map_or((path, None), |(first, rest)| (first, Some(rest)));
     let below = |value: &Value| match rest {

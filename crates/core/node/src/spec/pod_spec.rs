@@ -368,13 +368,16 @@ impl PodView {
             .is_some_and(|priority| priority >= CRITICAL_PRIORITY)
     }
 
-    /// Returns whether the pod does nothing unless it is called.
+    /// Returns whether this is a library pod, which has no entry point and only runs when it is
+    /// called.
     pub(crate) fn has_only_libraries(&self) -> bool {
         Capability::EntryPoints.is_denied_by(self.annotations().get(DENIED_CAPABILITIES))
     }
 
-    /// Returns whether this is a pod of libraries that a node under this pressure condition admits
-    /// and keeps. Its calls use only memory that the runtime can recall, and it has no processes.
+    /// Returns whether the node admits and keeps this pod despite a pressure condition.
+    ///
+    /// That holds for library pods. They have no processes, and their calls use only memory that
+    /// the runtime can recall. Under disk pressure, the pod must also have no files or volumes.
     pub(crate) fn is_immune_to(&self, condition: &str) -> bool {
         let denied = self.annotations().get(DENIED_CAPABILITIES);
         let has_no_disk =

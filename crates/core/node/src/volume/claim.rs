@@ -106,7 +106,8 @@ pub(super) fn source(
         (Some(node), _) if node != config.name => {
             return Err(VolumeError::OnOtherNode(node.into()));
         }
-        // A lost directory must not come back empty, so a mount never creates it.
+        // A mount must never create the directory. If it was lost, the pod would otherwise start
+        // with an empty one and not notice.
         (Some(_), _) => (
             volume
                 .metadata()
@@ -139,8 +140,9 @@ pub(super) fn source(
     let was_found =
         volume.local_node().is_some() && config.found_volumes.contains(volume.metadata().name());
     let path = match own {
-        // In a copy of a data directory, the annotation names the original until the node has
-        // corrected it. Whatever a pod wrote there would be lost.
+        // If the data directory was copied, the annotation still names the path in the original
+        // until the node has corrected it. Anything that the pod wrote there would be missing from
+        // the copy, so use the node's own directory.
         Some(own) if was_found => own,
         _ if host_paths => path,
         // Under virtual time, the annotation's path is relative, and no other directory is available.

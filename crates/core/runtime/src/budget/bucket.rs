@@ -29,7 +29,7 @@ impl Bucket {
         }
     }
 
-    /// Changes the rate. The level stays, so a resize forgives no debt.
+    /// Changes the rate. The level is kept, so that resizing a container does not cancel its debt.
     pub fn set_rate(&mut self, per_second: u64, period: Duration) {
         *self = Self {
             level: self.level,

@@ -1,4 +1,4 @@
-//! Whom a resource is charged to, and the signal that ends the work done for them.
+//! The owners to which resources are charged, and the signal that cancels an owner's work.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,10 +10,10 @@ use std::task::{Context, Poll, Waker};
 use coracle_api::cluster::images::namespace_of_image;
 use parking_lot::Mutex;
 
-/// A pod, a claim or a client that work is done for. Its clones end together.
+/// A pod, a claim or a client for which work is done. Ending an owner also ends its clones.
 ///
-/// Budgets add up by name, so two parts of a node can each create an owner for the same pod, and
-/// end it when they learn that the pod is gone.
+/// Budgets identify owners by name. Two parts of a node can therefore each create an owner for the
+/// same pod, and end it when they learn that the pod is gone, and the pod is still counted as one.
 #[derive(Clone, Debug)]
 pub struct Owner {
     name: Arc<OwnerName>,
@@ -109,7 +109,8 @@ impl Owner {
         wakers.into_values().for_each(Waker::wake);
     }
 
-    /// For work that blocks, and has to ask.
+    /// Returns whether the owner has ended. Blocking work checks this, because it cannot be
+    /// canceled by [`Self::run`].
     pub fn has_ended(&self) -> bool {
         self.life.lock().has_ended
     }

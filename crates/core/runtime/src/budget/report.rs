@@ -14,8 +14,10 @@ use super::{Budget, OwnerName, Resource, SpareMemory};
 /// How many namespaces the description of a queue names.
 const NAMED_MAX: usize = 3;
 
-/// Something that counts a resource by owner. Memory has a ledger of its own, because a guest can
-/// be killed to make room.
+/// Anything that can report how much of a resource each owner holds.
+///
+/// Most ledgers are a [`Budget`]. The guests' memory has its own kind of ledger, because a guest
+/// can be killed to make room, whereas a budget never takes anything back.
 pub trait Ledger: Debug + Send + Sync {
     fn report(&self) -> Report;
 }
@@ -28,7 +30,7 @@ pub struct Report {
     pub used: u64,
     /// The number of requests in the queue.
     pub waiting: usize,
-    /// The largest first.
+    /// The owners that hold some of the resource, with the largest amount first.
     pub holders: Vec<Holder>,
 }
 
@@ -58,9 +60,11 @@ impl Report {
         }
     }
 
-    /// Names the queue and who holds it, as in `the node's pull slots (6): namespace shop holds 4`.
+    /// Describes the queue and who holds the resource, as in
+    /// `the node's pull slots (6): namespace shop holds 4`.
     ///
-    /// It names no pods, because whoever waits may not be allowed to list those of other namespaces.
+    /// The text names no pods, because its reader may not be allowed to list the pods of other
+    /// namespaces.
     pub fn describe_queue(&self) -> String {
         let Resource { name, unit, .. } = self.resource;
         let mut text = format!("the node's {name} ({})", unit.format(self.limit));
@@ -79,7 +83,7 @@ impl Report {
     }
 }
 
-/// Returns the sums that are not zero, by key.
+/// Sums the amounts by key, and returns the sums that are not zero, largest first.
 fn largest_first<K: Ord>(amounts: impl IntoIterator<Item = (K, u64)>) -> Vec<(K, u64)> {
     let mut sums = BTreeMap::<K, u64>::new();
     for (key, amount) in amounts {
@@ -94,7 +98,7 @@ fn largest_first<K: Ord>(amounts: impl IntoIterator<Item = (K, u64)>) -> Vec<(K,
 #[derive(Clone, Debug, Default)]
 pub struct Budgets(Arc<Mutex<Listed>>);
 
-/// The maps are keyed by the resource's name.
+/// The contents of [`Budgets`]. Each map is keyed by the resource's name.
 #[derive(Debug, Default)]
 struct Listed {
     budgets: BTreeMap<&'static str, Budget>,
@@ -103,7 +107,7 @@ struct Listed {
     spare_memory: SpareMemory,
 }
 
-/// The budgets of a resource of which each node has its own.
+/// The budgets of a resource that each node has separately. They are reported as one sum.
 #[derive(Debug)]
 struct Parts {
     resource: Resource,
@@ -168,7 +172,8 @@ impl Budgets {
         self.0.lock().ledgers.insert(name, ledger);
     }
 
-    /// Returns the process's spare memory. The ledger of its guests sets the limit, and lists it.
+    /// Returns the process's spare memory. The ledger of the guests' memory sets its limit, and
+    /// adds it to this list.
     pub fn spare_memory(&self) -> SpareMemory {
         self.0.lock().spare_memory.clone()
     }

@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use super::{Budget, Exhausted, Guard, Ledger, Owner, Report, Resource};
 
 const SPARE_MEMORY: Resource = Resource::bytes("spare memory");
-/// The most bytes that a loan takes beyond its need. All threads share the budget's lock, so a loan
-/// does not take it for every change.
+/// The most bytes that a loan reserves beyond what it uses. All threads share the budget's lock,
+/// and with this slack a loan does not have to take the lock for every small change.
 const SLACK_BYTES_MAX: u64 = 1 << 20;
 
 /// The budget of spare memory, and its borrowers. Its clones share both. The default has no limit.
@@ -31,8 +31,8 @@ pub struct SpareMemory {
 pub trait Borrower: Debug + Send + Sync {
     fn loan(&self) -> &Loan;
 
-    /// Starts to release about this many bytes, without waiting. Returns how many are on their way,
-    /// including those of earlier calls.
+    /// Starts to release about this many bytes, without waiting. Returns how many bytes are being
+    /// released, including those that earlier calls asked for.
     fn give_back(&self, bytes: u64) -> u64;
 }
 
@@ -125,8 +125,8 @@ impl SpareMemory {
         borrowers.push(borrower);
     }
 
-    /// Asks for bytes back, but only from namespaces that have borrowed more than `spared_bytes`.
-    /// Returns how many are on their way.
+    /// Asks borrowers to release `bytes`, but only in namespaces that have borrowed more than
+    /// `spared_bytes`. Returns how many bytes are being released.
     pub fn recall(&self, bytes: u64, spared_bytes: u64) -> u64 {
         if bytes == 0 {
             return 0;

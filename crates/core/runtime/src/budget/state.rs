@@ -16,7 +16,7 @@ pub(super) struct State {
     held: BTreeMap<Arc<OwnerName>, u64>,
     /// The waiting requests of each owner that has any.
     queues: BTreeMap<Arc<OwnerName>, BTreeMap<Ticket, Waiter>>,
-    /// Counts arrivals and turns, to order them.
+    /// A counter that orders the arrivals of requests and the turns of namespaces.
     sequence: u64,
 }
 
@@ -24,7 +24,7 @@ pub(super) struct State {
 struct Namespace {
     held: u64,
     waiting: usize,
-    /// When it last got something.
+    /// The value of [`State::sequence`] when the namespace was last served.
     last_turn: u64,
     /// The total cost of its requests that were served after waiting.
     cost_served: u64,
@@ -33,7 +33,9 @@ struct Namespace {
 /// A request's place among those of its namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket {
-    /// The request's cost, plus the namespace's `cost_served` at its arrival.
+    /// The request's cost, plus the namespace's `cost_served` when the request arrived. Lower ranks
+    /// go first. Since `cost_served` only grows, new cheap requests eventually rank behind an old
+    /// expensive one.
     rank: u64,
     arrival: u64,
 }
@@ -210,12 +212,14 @@ impl State {
         served
     }
 
-    /// Chooses among the owners' first requests. One that does not fit keeps no other owner waiting.
+    /// Chooses the next request to serve, from the first request of each owner. A request that does
+    /// not fit is skipped, so that it does not block other owners.
     fn next(&self) -> Option<(Arc<OwnerName>, Ticket)> {
         if self.queues.is_empty() {
             return None;
         }
-        // The long queue of a full namespace must not slow down every release of the others.
+        // Skip the namespaces that have no room. Such a namespace may have a long queue, and
+        // scanning it would slow down every release in the other namespaces.
         let with_room = self
             .namespaces
             .iter()

@@ -1,4 +1,4 @@
-//! What the scheduler would do with the replacements of pods, if nodes were lost.
+//! Predicts where the scheduler would place the replacements of pods if their nodes were lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::reasons::summary;
 use crate::stay::Stay;
 use crate::volumes::Volumes;
 
-/// How often a replacement is tried. It may need another pod beside it, or be preempted.
+/// The most attempts to place one replacement. A single attempt is not enough, because a pod may
+/// have an affinity to one that is placed after it, or be preempted by one.
 const ROUNDS_MAX: usize = 4;
 
 /// Returns the claims that a pod's replacement would get, which excludes ephemeral ones.
@@ -32,7 +33,8 @@ pub fn lasting_claims(view: &View, pod: &Object) -> BTreeSet<ObjectKey> {
     storage::claims_of(pod).filter(outlives_pod).collect()
 }
 
-/// A scheduler for an imagined cluster. It reads all nodes and pods, so it suits small clusters.
+/// A scheduler that places pods in a copy of the cluster, and writes nothing. Creating it reads all
+/// nodes and pods, so it suits small clusters.
 #[derive(Debug)]
 pub struct Forecast<'a> {
     view: &'a View,
@@ -56,7 +58,8 @@ impl<'a> Forecast<'a> {
         }
     }
 
-    /// Returns the cluster after it has lost this node too, and has evicted its pods.
+    /// Returns a copy of this forecast in which the node `name` is lost too, and its pods are
+    /// evicted.
     #[must_use]
     pub fn without(&self, name: &str) -> Self {
         let mut cluster = self.scheduler.cluster.clone();
@@ -67,8 +70,9 @@ impl<'a> Forecast<'a> {
             cluster.set_node(&node.name, spec);
             for pod in node.pods.values() {
                 cluster.remove(&pod.key);
-                // A claim's failover removes its pods. Other pods stay terminating, and still count
-                // for affinity. They need a new key, because their replacements take the old one.
+                // The failover of a claim deletes its pods by force. Other pods stay on the lost
+                // node as terminating, and still count for affinity. They need a new key here,
+                // because the forecast places each replacement under the key of the old pod.
                 if pod.claims.is_empty() {
                     let name = format!("{}/old", pod.key.name);
                     let old = PodInfo {

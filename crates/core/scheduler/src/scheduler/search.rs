@@ -87,9 +87,10 @@ impl Scheduler {
                 fit.push(node);
             }
         }
-        // If the image's runtime is still unknown, prefer nodes with Docker, which run both kinds.
-        // Replicas without claims do not need this: a node deletes one that it cannot run, whereas
-        // other pods and claims stay on their first node.
+        // If it is not known yet whether the image is WebAssembly or a Linux container, prefer
+        // nodes with Docker, which run both kinds. A replica without claims can go anywhere,
+        // because a node that cannot run it deletes it, and its controller tries again. Any other
+        // pod, and any claim, would be stuck on the wrong node.
         let is_replica = stored.and_then(|stored| stored.metadata().controller());
         let is_replica = pod.claims.is_empty()
             && is_replica.is_some_and(|owner| REPLICATING.contains(&owner.kind.as_str()));
@@ -111,8 +112,10 @@ impl Scheduler {
         if let Some(name) = volumes.preferred_node() {
             prefer(&mut fit, |node| &*node.name == name);
         }
-        // Only full members get images ahead of a failover, because a worker may see neither the
-        // images nor the logins of other nodes' pods.
+        // A replacement starts sooner on a node that already has its images. Full members pull them
+        // ahead of a failover, but workers do not, because they may not see the images or logins of
+        // other nodes' pods. So prefer full members, and workers that already run a pod of the same
+        // controller.
         let has_images = |node: &Node| !node.spec.is_worker() || has_sibling(pod, node);
         if needs.may_need_registry()
             && !has_preferences(pod, &pod_topology)
@@ -154,7 +157,8 @@ fn may_come_from(pod: &PodInfo, node: &Node) -> bool {
     if has_taint(UNREACHABLE) {
         return has_sibling(pod, node);
     }
-    // Without a cordon, this taint marks a stopping node. The old pod may have exited already.
+    // A node that has this taint without being cordoned is stopping. The old pod may already have
+    // exited, so there may be no sibling to look for.
     has_taint(UNSCHEDULABLE) && !node.spec.unschedulable
 }
 

@@ -27,11 +27,14 @@ pub(super) struct Replicated {
     /// The node of the claim's other pods. Terminating ones do not count, because the writer moves
     /// as soon as they are gone.
     host: Option<Arc<str>>,
-    /// The node on which the pod starts soonest.
+    /// The node on which the pod would start soonest: the current writer's, or else the one that
+    /// was selected for the claim.
     pub(super) preferred: Option<String>,
 }
 
 impl Replicated {
+    /// Works out which nodes the claim allows.
+    ///
     /// # Errors
     ///
     /// Fails if no node can write, because the volume has no majority.
@@ -59,7 +62,8 @@ impl Replicated {
             candidates.map(|copy| copy.node.clone()).collect()
         });
         let writer = placement.writer_node();
-        // Pods that name their own nodes can be on several, and those of the writer run.
+        // The claim's pods can be on several nodes if they set `nodeName` themselves. Only those on
+        // the writer's node can run, so prefer that node.
         let host = cluster
             .placed()
             .filter(|(node, other)| {

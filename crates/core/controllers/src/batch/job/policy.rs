@@ -18,7 +18,7 @@ pub(super) enum FailureAction {
     Count,
     Ignore,
     FailIndex,
-    /// With the message of the Job's condition.
+    /// The whole Job fails. Holds the message for its condition.
     FailJob(String),
 }
 

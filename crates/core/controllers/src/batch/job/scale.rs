@@ -81,7 +81,8 @@ pub(super) fn scale(
         actions.extend(set_tracked(context, tracked.iter(), false));
         return None;
     }
-    // If the Job was resumed or scaled up between those two steps, restore the finalizer.
+    // Deleting a pod takes two reconciles: one removes its finalizer, and the next deletes it. If
+    // the Job was resumed or scaled up in between, the pod stays, and needs its finalizer back.
     let spared = tally
         .active
         .iter()

@@ -44,7 +44,8 @@ pub(super) fn reconcile(
         let Some(holder) = holder.or_else(|| holding_workload(view, object)) else {
             return vec![set_finalizer(object, CLAIM_PROTECTION, false)];
         };
-        // `kubectl describe` lists only the pods that mount a claim.
+        // `kubectl describe` lists only the pods that mount a claim, so an Event has to name what
+        // keeps a database.
         let message = format!(
             "The database is deleted as soon as no pod or workload may open it, but {}/{} still may. `coracle volume cancel` keeps it",
             holder.key().resource.resource,
@@ -61,8 +62,10 @@ pub(super) fn reconcile(
     actions
 }
 
-/// Records that a database was deleted under running pods. Terminating ones do not count, because
-/// whoever stops the pods first means to start empty.
+/// Adds a condition to a database's claim if the claim was deleted while pods were using it.
+///
+/// Terminating pods do not count. A user who stops the pods first and then deletes the claim
+/// intends to start with an empty database.
 fn mark_if_in_use(
     view: &View,
     object: &Object,
@@ -189,10 +192,11 @@ fn follow_named(
     }
 }
 
-/// Returns the reason why a claim may not take the free volume that it names. A bound claim always
-/// gets its volume back, even if its request has grown.
+/// Returns why a claim may not take the free volume that it names. A claim that was bound before
+/// always gets its volume back, even if its request has grown since.
 ///
-/// Only the status proves that it was bound, because the claim's author cannot write the status.
+/// This is decided from the claim's status. The claim's author could fake anything else, but cannot
+/// write the status.
 fn blocker(claim: PersistentVolumeClaim<'_>, volume: PersistentVolume<'_>) -> Option<&'static str> {
     volume
         .mismatch(claim)

@@ -48,7 +48,8 @@ pub(super) fn provision_volume(
     if selected.is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_none()) {
         return annotate(json!({SELECTED_NODE: null}));
     }
-    // No scheduler ever selects a node for a database, or for a pod that names its own.
+    // Don't wait for the scheduler to select a node if it never will. That is the case for a
+    // database, and for the claim of a pod that sets `nodeName` itself.
     let needs_no_scheduler = || {
         let mut pods = view.list(&PODS, Some(&object.key().namespace));
         claim.is_database()

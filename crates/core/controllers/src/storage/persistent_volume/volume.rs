@@ -23,7 +23,8 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
         match PersistentVolumeClaim(&claim).volume_key() {
             None => return Vec::new(),
             Some(named) if named == *object.key() => {
-                // Someone has taken the claim away from its pod, in order to keep it.
+                // The claim was ephemeral, but someone has removed the pod as its owner in order to
+                // keep it. So its volume is no longer ephemeral either.
                 if annotations.get(EPHEMERAL).is_some() && !is_ephemeral(&stored) {
                     let unmarked = json!({"metadata": {"annotations": {EPHEMERAL: null}}});
                     return vec![patch(object, None, unmarked)];
@@ -56,7 +57,8 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
     let has_node = volume
         .local_node()
         .is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_some());
-    // Without its node, nothing else would ever remove this finalizer.
+    // A node removes this finalizer once it has deleted the volume's directory. If the node is
+    // gone, the finalizer would stay forever.
     if is_held_by(object, DIRECTORY) && !has_node {
         return vec![set_finalizer(object, DIRECTORY, false)];
     }
@@ -67,8 +69,8 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
     }
 }
 
-/// Holds up the reclaiming of a volume that a pod still uses, because its claim's finalizer was
-/// removed by hand. Returns `None` if no pod does.
+/// Delays the reclaiming of a volume that a pod still uses. That can happen if someone has removed
+/// the claim's finalizer by hand. Returns `None` if no pod uses the volume.
 fn wait_for_users(
     view: &View,
     object: &Object,

@@ -20,7 +20,8 @@ use crate::object::{delete, warning};
 use crate::pod::VOLUME_FAILOVER;
 use crate::{Action, Context, Outcome};
 
-/// How long the writer must stay lost. It lets a report that is about to be withdrawn pass.
+/// How long the writer must stay lost before its pods are deleted. The delay keeps a report that is
+/// withdrawn a moment later from causing a failover.
 const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 /// How long the writer has to come back after a majority of the copies has, or after the leader's
 /// machine woke up. Machines that start or wake together are never ready at the same moment.
@@ -28,7 +29,7 @@ pub(crate) const RETURN_GRACE: Duration = Duration::from_secs(10);
 /// How often to check whether another node has made room for a pod.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The waits that precede a volume's failover.
+/// The timers that delay a volume's failover, in case its writer comes back.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     /// Since when the pods' node has been lost.
@@ -40,7 +41,8 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    /// Notes that nodes began to come back at this time.
+    /// Notes that nodes began to come back at `at`, and gives the writer [`RETURN_GRACE`] to
+    /// follow.
     pub(super) fn nodes_return(&mut self, at: Instant) {
         self.not_before = self.not_before.max(at + RETURN_GRACE);
     }
@@ -59,6 +61,8 @@ pub(super) fn replace_pods(
     } = situation;
     let now = context.now.mono;
     let lacks_majority = placement.epoch > 0 && !placement.availability(observed).is_available();
+    // The volume has just regained its majority, so machines are coming back, and the writer's may
+    // be among them.
     if std::mem::replace(&mut patience.lacked_majority, lacks_majority) && !lacks_majority {
         patience.nodes_return(now);
     }
@@ -70,8 +74,10 @@ pub(super) fn replace_pods(
     let copy = copy_of(placement, host);
     let report = copy.and_then(|copy| observed.report_of(copy));
     let is_stopping = report.is_some_and(|report| report.state == CopyState::Stopping);
-    // A node that only gives up its copy can still stop its pods in good order.
+    // If the copy is healthy, the node is only giving it up. The node can then still stop its pods
+    // gracefully, so they get an ordinary deletion.
     let is_running = copy.is_some_and(|copy| placement.is_healthy(copy, observed));
+    // The delay guards against a false alarm, which a deliberate stop cannot be.
     let delay = if is_running || is_stopping {
         Duration::ZERO
     } else {
@@ -119,8 +125,10 @@ pub(super) fn replace_pods(
     actions.into()
 }
 
-/// Deletes the pods that a failover has only marked as failed, because the leader changed before its
-/// second write. Their containers would otherwise keep running beside their replacements.
+/// Completes a failover that a change of leader has interrupted.
+///
+/// A failover first marks a pod as failed, and then deletes it. If only the first write happened,
+/// the pod's containers would keep running beside their replacements, so this deletes the pod.
 pub(super) fn finish_interrupted(view: &View, claim: &ObjectKey) -> Vec<Action> {
     let is_marked = |pod: &Object| {
         let value = pod.value(None);
@@ -142,8 +150,10 @@ fn copy_of<'a>(placement: &'a Placement, host: &str) -> Option<&'a PlacedCopy> {
     }
 }
 
-/// Whether another node should take over from the pods' node. That node need not be the writer: it
-/// may have failed right after a pod was bound to it, or before the volume was revived elsewhere.
+/// Whether another node should take over from `host`, the node of the claim's pods.
+///
+/// `host` is not always the writer. It may have failed right after a pod was bound to it, or the
+/// volume may have been revived on another node since it failed.
 fn is_lost(situation: &Situation<'_>, host: &str) -> bool {
     let placement = situation.placement;
     let observed = &situation.observed;
@@ -166,7 +176,8 @@ fn is_lost(situation: &Situation<'_>, host: &str) -> bool {
     is_down && placement.availability(observed).is_available()
 }
 
-/// Returns a pod that keeps the volume on its node, so that no other pod's replacement could start.
+/// Returns a pod that cannot move, and the reason. One such pod blocks the whole failover: it keeps
+/// the volume on its node, so the replacements of the other pods could not start.
 fn first_staying<'a>(
     view: &View,
     host: &str,
@@ -182,6 +193,6 @@ fn first_staying<'a>(
     let reasons = active
         .into_iter()
         .filter_map(|pod| Some((pod, staying.remove(pod.key())?)));
-    // The pods that only share the claim are not the cause.
+    // Prefer the pod that is the cause to those that stay only because they share a claim with it.
     reasons.min_by_key(|(_, reason)| matches!(reason, Stay::SharedClaim(_)))
 }

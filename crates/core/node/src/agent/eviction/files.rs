@@ -126,8 +126,9 @@ impl PodFiles {
             .values()
             .any(|files| files.claims.latest >= deficit);
         let is_inode_shortage = self.signal == Signal::Inodes;
-        // A full disk stalls the node's log, so every byte is worth freeing unless a claim has
-        // taken the space.
+        // A full disk stalls the node's log, so every byte is normally worth freeing, even if that
+        // cannot end the shortage. The exceptions are a shortage of inodes, and a claim that has
+        // taken the space. Then only the pods whose usage is growing are evicted.
         let counts_only_growth = freeable < deficit && (is_in_claims || is_inode_shortage);
         let suspect = |pod: &&PodView| {
             let files = files_of(pod);
@@ -137,7 +138,7 @@ impl PodFiles {
                 files.ephemeral.latest
             };
             let used = ephemeral.saturating_add(files.growth_of_claims());
-            // Host paths are not measured, so a pod that has one remains a suspect.
+            // The files in a `hostPath` are not measured, so a pod that has one could be the cause.
             let has_host_path = pod
                 .spec()
                 .volumes()
