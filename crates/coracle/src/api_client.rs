@@ -130,7 +130,8 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails in the same cases as [`Self::get`], but a namespace that does not exist is empty.
+    /// Fails in the same cases as [`Self::get`]. A namespace that does not exist gives an empty
+    /// list.
     pub async fn list<K: DeserializeOwned>(&self, objects: &str) -> ClusterResult<Vec<K>> {
         self.list_matching(objects, "").await
     }

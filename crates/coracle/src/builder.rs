@@ -48,7 +48,8 @@ pub struct ClusterBuilder {
 #[derive(Clone, Debug)]
 struct Crd {
     manifest: String,
-    /// Applying needs all HTTP routes. With this pointer, only a program that has a CRD links them.
+    /// Applies the manifest. That needs all HTTP routes, so it is called through a pointer: only a
+    /// program that installs a CRD then links those routes.
     apply: fn(&Cluster, String) -> BoxFuture<'_, Result<(), Error>>,
 }
 
@@ -467,7 +468,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Sets the cluster's clock.
+    /// Selects the system's clock, which is the default, or virtual time for tests.
     #[must_use]
     pub fn clock(mut self, clock: ClusterClock) -> Self {
         self.config.clock = clock;
@@ -795,7 +796,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Calls [`Self::interface`] for each of these, such as `coracle_spin::interfaces()`.
+    /// Calls [`Self::interface`] for each interface in a list, such as
+    /// `coracle_spin::interfaces()`.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn interfaces(self, all: impl IntoIterator<Item = crate::component::Interface>) -> Self {

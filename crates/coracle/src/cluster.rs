@@ -377,8 +377,11 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the file exists or cannot be written, if the cluster is in memory and no passphrase
-    /// is given, or if the cluster has no leader. If no node can provide an image, or a pod's volumes
-    /// as they are at one instant, saves the rest and fails with [`ErrorKind::NotFound`].
+    /// is given, or if the cluster has no leader.
+    ///
+    /// A backup is incomplete if no node can provide one of the images, or a consistent copy of a
+    /// pod's volumes. The method then saves everything else, and fails with
+    /// [`ErrorKind::NotFound`].
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
         let server = self.server();
         let stream = server.save(passphrase.map(str::to_owned), true).await?;
@@ -421,8 +424,9 @@ impl Cluster {
     /// Stops the nodes and the API server, and waits until everything is written. With a data
     /// directory, the next start resumes from the complete state.
     ///
-    /// The pods with data are terminated first, each with its whole grace period, and the others
-    /// then get up to ten seconds. Claims count as data only with a data directory.
+    /// Pods that have data to save are terminated first, each with its whole grace period. The
+    /// other pods then get up to ten seconds. A pod's claims count as such data only if the cluster
+    /// has a data directory.
     ///
     /// A node then removes its containers. If that takes more than 75 seconds, the shutdown logs a
     /// warning and continues.
@@ -459,7 +463,8 @@ impl Cluster {
         self.members.shutdown_outcome()
     }
 
-    /// This is a task, because an interrupted shutdown would leave the next call nothing to wait for.
+    /// Runs the shutdown in its own task, so that it finishes even if the caller drops its future.
+    /// An interrupted shutdown would leave the next call nothing to wait for.
     fn spawn_shutdown(&self) -> JoinHandle<()> {
         let own = self.clone();
         coracle_os::task::spawn(async move {

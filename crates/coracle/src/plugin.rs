@@ -226,8 +226,10 @@ impl<B: Bindings> Plugin<B> {
     /// and yields every one or two milliseconds. All limits apply. Prefer [`Self::call`] if a
     /// plugin that computes for long must not take time from the caller's thread.
     ///
-    /// On this member, the call fails with [`Invalid`](crate::component::CallErrorKind::Invalid)
-    /// if the plugin has files or imports a blocking interface, or if a host function makes it.
+    /// The call must not block the caller's thread. If the replica is on this member, the call
+    /// therefore fails with [`Invalid`](crate::component::CallErrorKind::Invalid) when the plugin
+    /// has files or imports a blocking interface. On the system clock, it also fails when it is
+    /// made from a host function or from the closure of another call.
     pub fn call_borrowing<'a, R, F>(
         &'a self,
         closure: impl FnOnce(Arc<B>, CallStore) -> F + Send + 'a,

@@ -56,9 +56,10 @@ impl ClusterBuilder {
     /// Sets the maximum number of pods per node, like the kubelet's `maxPods`. Fake nodes ignore
     /// it.
     ///
-    /// The default is 10,000 pods, or 110 on a node with Docker. By default, 1,000 WebAssembly
-    /// instances can exist at a time, which is enough because an idle library has none. A limit of
-    /// more than 500 pods raises that to two for each pod, up to 10,000.
+    /// The default is 10,000 pods, or 110 on a node with Docker. WebAssembly instances have a
+    /// separate limit, by default 1,000 at a time. That is enough because a component that only
+    /// waits for calls holds no instance. If you set more than 500 pods, the node allows two
+    /// instances for each pod, up to 10,000.
     ///
     /// An existing node keeps its address range. Once that is used up, WebAssembly and function
     /// pods get addresses from 250.0.0.0/7, and containers wait.

@@ -9,8 +9,9 @@ use crate::{ChildCompiler, ClusterBuilder};
 impl ClusterBuilder {
     /// Compiles each image in a child process, with limits. Use this if others upload components.
     ///
-    /// By default, and under virtual time, this process compiles. It then reuses the functions that
-    /// large images have in common, but nothing can limit or interrupt a compilation.
+    /// By default, and under virtual time, images are compiled in this process. The compiler can
+    /// then reuse the functions that large images have in common, but nothing can limit or
+    /// interrupt a compilation.
     ///
     /// ```no_run
     /// #[tokio::main]

@@ -43,8 +43,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the directory does not exist or is inside the data directory, if `every` is not
-    /// between a second and 365 days, or if `keep` is not between 1 and 10,000. It also fails on a
-    /// worker, in memory, and without a leader.
+    /// between a second and 365 days, or if `keep` is not between 1 and 10,000. It also fails if
+    /// this process is a worker, or if the cluster is in memory or has no leader.
     pub async fn schedule_backups(
         &self,
         directory: &Path,
@@ -70,7 +70,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails on a worker, and without a leader.
+    /// Fails if this process is a worker, or if the cluster has no leader.
     pub async fn end_backup_schedule(&self) -> ClusterResult<()> {
         Ok(self.server().end_backup_schedule(None).await?)
     }

@@ -87,8 +87,8 @@ impl Cluster {
         Ok(records.into_iter().map(summary).collect())
     }
 
-    /// Removes an image from all nodes, as `coracle image remove` does. Other
-    /// machines follow shortly, or when they are back.
+    /// Removes an image from all nodes, as `coracle image remove` does. Other machines delete their
+    /// copies shortly afterwards, or when they are back online.
     ///
     /// This does not check whether the image is in use: a pod that still needs it cannot start
     /// again. [`Self::prune_images`] removes only unused images.
@@ -116,9 +116,9 @@ impl Cluster {
     /// container or a volume. That includes the earlier revisions that a workload keeps for a
     /// rollback, but not custom resources.
     ///
-    /// If it finds unused images, this waits three seconds, and spares those that have been used or
-    /// imported again by then. It is therefore safe beside a task that imports an image and applies
-    /// its workload right away. On the system clock, it also spares the images of plugins for ten
+    /// Another task may have just imported an image, and be about to apply its workload. So if this
+    /// method finds unused images, it waits three seconds, and spares those that have been used or
+    /// imported again by then. On the system clock, it also spares the images of plugins for ten
     /// minutes after their import. The cluster removes those by itself once they are unused.
     ///
     /// ```

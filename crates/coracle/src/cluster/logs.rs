@@ -109,7 +109,8 @@ impl Logs {
         self
     }
 
-    /// Selects the instance of each container before its last restart.
+    /// Selects the output that each container wrote before its last restart, like
+    /// `kubectl logs --previous`.
     pub fn previous(mut self) -> Self {
         self.instance = Some("previous=true");
         self

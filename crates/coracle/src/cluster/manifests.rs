@@ -189,8 +189,9 @@ impl Cluster {
     /// Waits until an object meets a [`Condition`]. Write the object as `deployment/web`, or with a
     /// namespace as `shop/deployment/web`. It need not exist yet.
     ///
-    /// After a restart, a status that still counts a container which this process has lost meets no
-    /// condition. The wait continues until the node and the controllers have replaced that status.
+    /// After this process restarts, a stored status may still report containers that ended with the
+    /// old process. Such a status meets no condition, so the wait continues until the node and the
+    /// controllers have replaced it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]

@@ -24,7 +24,7 @@ const WORKLOADS: [GroupResource; 7] = [
     STATEFUL_SETS,
 ];
 
-/// An object that need not exist.
+/// The resource and key that a name such as `deployment/web` refers to. The object need not exist.
 pub(crate) struct Target<'a> {
     pub(crate) resource: &'a Resource,
     pub(crate) key: ObjectKey,
@@ -107,7 +107,7 @@ pub(crate) fn dependents(
     let Some(uid) = &owner.metadata().uid else {
         return Vec::new();
     };
-    // An object in any namespace can name the owner's UID.
+    // An object in any namespace can name the owner's UID, so the namespace must match too.
     let mut owned: Vec<Arc<Object>> = view
         .owned_by(uid)
         .filter(|object| object.key().resource == *resource)

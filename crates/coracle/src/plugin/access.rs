@@ -104,7 +104,8 @@ impl Access<'_> {
         let metadata = &mut object["metadata"];
         metadata["name"] = self.name.account().into();
         metadata["labels"][PLUGIN_LABEL] = self.name.name.as_str().into();
-        // Without a Deployment, the garbage collector would follow any earlier reference.
+        // If there is no Deployment, clear the owners. The garbage collector would delete an object
+        // that still refers to an earlier Deployment.
         metadata["ownerReferences"] = match &self.owner {
             Some(uid) => json!([
                 {"apiVersion": "apps/v1", "kind": "Deployment", "name": self.name.name, "uid": uid}

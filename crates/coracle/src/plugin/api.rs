@@ -113,8 +113,8 @@ impl Api {
     }
 }
 
-/// Returns the output of a task. A panic continues in the caller, and a task is canceled only when
-/// its runtime shuts down.
+/// Returns the output of a task. If the task panicked, the panic continues in the caller. If it was
+/// canceled, its runtime has shut down, so the error says that the cluster has stopped.
 pub(super) fn joined<T>(output: Result<T, JoinError>) -> ClusterResult<T> {
     output.map_err(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),

@@ -106,9 +106,9 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// The closure is like that of [`Plugin::call`], and has the limits and grants of one call.
     /// [`Plugin::update`] runs a clone of it. If it fails, the previous version keeps serving.
     ///
-    /// `key` stands for everything that the closure does and reads, such as the text of that
-    /// configuration. If the plugin already has this key, component and settings, the closure does
-    /// not run and the replicas stay.
+    /// `key` tells whether the closure has to run again, so it must cover everything that the
+    /// closure does and reads, such as the text of that configuration. If the plugin already has
+    /// this key, component and settings, the closure does not run and the replicas keep running.
     ///
     /// The memory becomes part of the plugin's image, including any secrets and random seeds. It
     /// cannot hold resources, so the plugin must close its files and sockets before it returns.
@@ -165,7 +165,8 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     }
 
     /// Limits how many calls a replica runs at once, from 1 to 500. Further calls wait. They also
-    /// wait while 32 calls are computing, rather than waiting for the host.
+    /// wait while 32 calls are computing; a call that is waiting for the host does not count toward
+    /// those 32.
     pub fn concurrency(mut self, calls: u32) -> Self {
         self.settings.concurrency = calls;
         self

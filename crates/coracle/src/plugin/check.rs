@@ -23,7 +23,7 @@ pub(super) async fn import(
     plugin: &PluginName,
     component: Bytes,
 ) -> Result<String, PluginError> {
-    // An import would pass a tenant's archive to Docker Engine.
+    // Reject archives before the import, which would pass a tenant's archive to Docker Engine.
     if is_archive(&component) {
         return Err(PluginError::new(
             PluginErrorKind::InvalidComponent,

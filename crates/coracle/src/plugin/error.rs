@@ -8,7 +8,8 @@ use coracle_member_handle::Error;
 
 /// The category of a [`PluginError`].
 ///
-/// After the first five, nothing in the cluster has changed.
+/// After an error of the kind `Invalid`, `InvalidComponent`, `WrongWorld`, `MissingImport` or
+/// `NotGranted`, nothing in the cluster has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PluginErrorKind {

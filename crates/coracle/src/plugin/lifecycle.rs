@@ -44,12 +44,12 @@ use super::spec::{Settings, Version, image_of, set_inputs};
 use super::status::PluginStatus;
 use crate::Cluster;
 
-/// How often a write is tried while others come first. Most conflicts are with the status that the
-/// controller writes during another host's rollout.
+/// How many times a write is tried if it conflicts with other writes. Most conflicts are with the
+/// status that the controller writes during another host's rollout.
 const ATTEMPTS_MAX: usize = 20;
 /// How long to wait for obsolete pods beyond their grace period. Those on a lost node stay longer.
 const DRAIN_SLACK: Duration = Duration::from_secs(10);
-/// Concurrent deletions share a log entry.
+/// How many Events are deleted concurrently. Concurrent deletions share a log entry.
 const EVENT_DELETIONS_AT_ONCE: usize = 32;
 
 type Pending<'a, T> = BoxFuture<'a, Result<T, PluginError>>;
@@ -121,8 +121,8 @@ impl Lifecycle {
     /// Waits for the earlier changes, and then runs this one to its end.
     fn in_turn(&self, change: Pending<'static, ()>) -> Pending<'_, ()> {
         Box::pin(async move {
-            // The control loop has a thread of its own, so it would accept a change that no node
-            // carries out.
+            // The control loop has its own thread, so it would accept the change even if the tokio
+            // runtime is not running. No node would then carry the change out.
             if !is_running(&self.runtime).await {
                 let message = "the tokio runtime that started the cluster is idle or has been \
                                dropped; start the cluster within `coracle::block_on`";
@@ -154,11 +154,13 @@ impl Lifecycle {
 
         let mut images = BTreeSet::new();
         let result = self.roll_out(component, settings, &mut images).await;
-        // Nothing is created before the first image.
+        // The rollout imports an image before it creates anything else. Without an image, there is
+        // nothing to clean up.
         if images.is_empty() {
             return result;
         }
-        // The plugin works regardless, and the cluster collects unused images by itself.
+        // A failed cleanup is only a warning: the plugin works regardless, and the cluster collects
+        // unused images by itself.
         if let Err(error) = self.clean_up(&images).await {
             tracing::warn!(plugin = %self.name, %error, "cannot clean up after a plugin's rollout");
         }
@@ -179,7 +181,7 @@ impl Lifecycle {
         {
             images.extend(rollout.before.iter().flat_map(Objects::images));
             match Box::pin(self.follow(&rollout)).await {
-                // The nodes that had the image may be gone, so make it again.
+                // The nodes that had the initialized image may be gone, so build it again.
                 Err(error) if error.kind() == PluginErrorKind::StartFailed => {}
                 result => return result,
             }
@@ -440,9 +442,11 @@ impl Lifecycle {
         self.finish_removal(&objects).await
     }
 
-    /// Stops a plugin that may write keys, and returns the objects as they were.
+    /// Scales a plugin that may have stored keys to zero, and marks it as being removed. Returns
+    /// its objects as they were before.
     ///
-    /// Its Deployment outlives the keys, so that any host can finish an interrupted removal.
+    /// The Deployment is deleted only after the keys, so that any host can finish an interrupted
+    /// removal.
     async fn begin_removal(&self) -> Result<Objects, PluginError> {
         let view = self.api.current_view().await?;
         let objects = self.objects(&view)?;

@@ -55,7 +55,8 @@ impl PluginName {
         format!("{}{}", self.image_prefix(), hash(component))
     }
 
-    /// Each node has its own pod and image for initializing, because hosts may do so at once.
+    /// Names the temporary pod that initializes the plugin. Several hosts may initialize at once,
+    /// so each node has its own pod and image.
     pub(super) fn initializing_pod(&self, node: &str) -> ObjectKey {
         let name = format!("{}-initialize-{:.8}", self.name, hash(node.as_bytes()));
         ObjectKey::new(PODS, &self.namespace, &name)

@@ -198,7 +198,8 @@ impl Objects {
         pods.any(|own| own.metadata().uid == pod.metadata().uid)
     }
 
-    /// Returns the objects that disappear once the plugin has this Deployment, or none at all.
+    /// Returns the objects that disappear once `deployment` is rolled out. `None` stands for the
+    /// plugin's removal, after which all of them disappear.
     pub(super) fn obsoleted_by(&self, deployment: Option<&Value>) -> Obsolete {
         let mut obsolete = Obsolete::default();
         if deployment.is_none() {
@@ -275,7 +276,8 @@ fn failed_mount<'a>(pod: &'a Object, view: &'a View) -> Option<&'a Arc<Object>> 
         .find(|event| event.attribute("reason") == "FailedMount")
 }
 
-/// Explains why no node takes a pod. The scheduler would speak of taints and selectors.
+/// Explains why no node can run a pod, in terms of plugins. The scheduler's own message speaks of
+/// taints and selectors, which the host never wrote.
 fn unschedulable(pod: Pod<'_>, view: &View) -> String {
     let nodes = view.list(&NODES, None);
     let reasons: Vec<String> = nodes
@@ -295,7 +297,7 @@ fn unschedulable(pod: Pod<'_>, view: &View) -> String {
     reasons.join("; ")
 }
 
-/// Completes a sentence that begins with the name of a node.
+/// Says why a node cannot run a pod, as the rest of a sentence that begins with the node's name.
 fn unfitness(node: Node<'_>, pod: Pod<'_>) -> String {
     let denied = pod.metadata().annotations().get(DENIED_CAPABILITIES);
     let pressure = node.status().conditions().of_type("DiskPressure");

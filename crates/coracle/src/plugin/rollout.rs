@@ -136,7 +136,8 @@ impl Rollout {
         if self.is_complete(&objects.deployment.value(None)) {
             return Progress::Ended(Outcome::Complete);
         }
-        // An older pod may have terminated only because its host restarted.
+        // Ignore pods from before the rollout. They may have terminated only because their host
+        // restarted, which says nothing about the new version.
         let before = self.before.as_ref();
         let crashed = objects.find_fault(|pod| {
             if before.is_some_and(|before| before.has_pod(pod)) {
@@ -160,7 +161,8 @@ impl Rollout {
         if !is_unchanged {
             return coracle_why::is_rolled_out("Deployment", deployment);
         }
-        // A host that starts must not wait for the replicas of members that are still down.
+        // Each host deploys its plugins again when it starts, and must not wait for the replicas of
+        // members that are still down. With an unchanged spec, one available replica is enough.
         let deployment = Workload(deployment);
         let status = deployment.status();
         status.observed_generation() >= deployment.metadata().generation()

@@ -234,7 +234,8 @@ impl Settings {
         }
     }
 
-    /// A node's shortage keeps a plugin away only if it is of disk space, and the plugin has files.
+    /// Tolerates the taints of a node under pressure, so that the plugin can still be scheduled
+    /// there. The exception is disk pressure, if the plugin has files.
     fn tolerations(&self) -> Value {
         let disk = (!self.has_files()).then_some("disk");
         let resources = ["memory", "pid"].into_iter().chain(disk);
@@ -245,8 +246,9 @@ impl Settings {
     }
 
     fn container(&self) -> Value {
-        // A container runs as many calls as fit into its limit. Exceeding that would fail all of
-        // them, so it has almost the memory of one more to spare.
+        // A container runs as many calls as fit into its memory limit, and exceeding the limit
+        // would fail all of them. So the limit is one byte short of what one more call would need,
+        // which leaves room to spare without admitting that call.
         let memory = self.memory * u64::from(self.concurrency + 1) - 1;
         let mut container = json!({
             "name": "plugin",
@@ -343,7 +345,7 @@ impl Version<'_> {
             pod["topologySpreadConstraints"] = json!([{
                 "topologyKey": HOSTNAME_LABEL,
                 "maxSkew": 1,
-                // A mere preference would lose against the affinity.
+                // A mere preference would lose against the affinity for the host's node.
                 "whenUnsatisfiable": "DoNotSchedule",
                 "nodeTaintsPolicy": "Honor",
                 "labelSelector": selector,
@@ -399,7 +401,9 @@ pub(super) fn counts_fuel(template: &Value) -> bool {
 }
 
 /// Returns what an initialized template's image was made from, as two hashes: `SETTINGS.INPUTS`.
-/// They are separate because an update knows only the second, and [`Settings::spec`] only the first.
+///
+/// They are separate because an update knows only the inputs, and [`Settings::spec`] only the
+/// settings.
 pub(super) fn origin_of(template: &Value) -> Option<&str> {
     let annotations = Pod(template).metadata().annotations();
     annotations.get(PLUGIN_INITIALIZED)

@@ -55,7 +55,8 @@ impl PluginStatus {
     }
 }
 
-/// A replica without room for an instance stays ready, so only its runtime knows.
+/// Returns why the calls of a local replica have to wait for an instance, if they do. Such a
+/// replica stays ready, so only its runtime knows about the shortage.
 fn instance_shortage(api: &Api, objects: &Objects) -> Option<String> {
     let server = api.server();
     objects.find_fault(|pod| {

@@ -83,7 +83,9 @@ impl Simulation {
     /// Checks that a Job of the manifest completes, and that none of its containers exits with a
     /// code other than 0. Write it as `job/verify`, or with a namespace as `shop/job/verify`.
     ///
-    /// The Job starts when the rest is ready, and runs during the faults. Only its network fails.
+    /// The Job starts once the rest of the manifest is ready, and runs during the faults. It could
+    /// not judge the application if it crashed itself, so its pod and that pod's node suffer only
+    /// network faults.
     pub fn check_job(mut self, job: impl Into<String>) -> Self {
         self.options.jobs.push(job.into());
         self
@@ -202,8 +204,8 @@ impl Simulation {
         self
     }
 
-    /// Lets the simulation pass although it has not tested the entry of [`Summary::untested`] with
-    /// this name, such as `cronjob/report`. The name `all` accepts every entry.
+    /// Lets the simulation pass although something was not tested. `name` is that of an entry in
+    /// [`Summary::untested`], such as `cronjob/report`. The name `all` accepts every entry.
     pub fn accept_untested(mut self, name: impl Into<String>) -> Self {
         self.options.untested.accept(name);
         self

@@ -245,9 +245,11 @@ impl Search {
         self
     }
 
-    /// Limits all runs with faults. The default is 2,000. [`SearchSummary::skipped`] counts those
-    /// that were left out, and the search fails unless it [accepts](Self::accept_untested) that. If
-    /// the limit leaves out single faults, the steps take turns.
+    /// Limits the total number of runs with faults. The default is 2,000.
+    ///
+    /// [`SearchSummary::skipped`] counts the runs that were left out, and the search fails unless
+    /// you [accept](Self::accept_untested) that. If the limit is too low even for all single
+    /// faults, the runs are shared among the steps in turn.
     pub fn max_runs(mut self, count: usize) -> Self {
         self.inner.runs_max = count;
         self
@@ -283,8 +285,8 @@ impl Search {
         self
     }
 
-    /// Lets the search pass although it has not tested the entry of [`SearchSummary::untested`]
-    /// with this name, such as `skipped-runs`. The name `all` accepts every entry.
+    /// Lets the search pass although something was not tested. `name` is that of an entry in
+    /// [`SearchSummary::untested`], such as `skipped-runs`. The name `all` accepts every entry.
     pub fn accept_untested(mut self, name: impl Into<String>) -> Self {
         self.inner.untested.accept(name);
         self

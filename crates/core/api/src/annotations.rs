@@ -16,7 +16,8 @@ pub const EXIT_CODE: &str = "coracle.dev/exit-code";
 /// The pod annotation that lists the interfaces that the host has granted. It only records them.
 /// The plugin's Role is what gives the permission.
 pub const PLUGIN_GRANTS: &str = "coracle.dev/plugin-grants";
-/// The pod annotation that marks an initialized component, so that no update skips that step.
+/// The pod annotation that marks a plugin whose component has been initialized. It tells an update
+/// that the new component must be initialized too.
 pub const PLUGIN_INITIALIZED: &str = "coracle.dev/plugin-initialized";
 /// The annotation of a workload that the restore of a namespace has stopped, and of a claim whose
 /// files it has yet to replace. Its value is the time of the backup.

@@ -409,9 +409,9 @@ impl Apply<'_> {
             *fields = std::mem::take(fields).union(entry.fields.clone());
         }
         let beside = owned.get(previous.api_version.as_str());
-        // Converting between versions is only necessary if the previous apply used a version that
-        // no current owner uses, or if it has dropped fields that an owner in another version may
-        // hold.
+        // Pruning across versions needs conversions, so avoid it where possible. It is necessary in
+        // two cases: no current owner uses the version of the previous apply, or fields of that
+        // apply have been dropped and an owner in another version may still hold them.
         if beside
             .is_none_or(|fields| owned.len() > 1 && !previous.fields.difference(fields).is_empty())
             && let Some(pruned) = prune::prune_across(&object, previous, &owned, versions)

@@ -22,8 +22,8 @@ pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// use. An entry is a host, a wildcard, or `*` for all hosts.
 pub const SHARED_HOSTS: &str = "coracle.dev/shared-hosts";
 
-/// What a member's Ingress controller serves now. Its Events cannot tell, because they expire, and
-/// outlive their causes.
+/// What a member's Ingress controller serves now. Its Events cannot show the current state, because
+/// an Event may expire while its problem lasts, or remain after the problem is fixed.
 #[derive(Clone, Debug, Default)]
 pub struct ControllerState {
     /// The revision of the store that the controller has acted on.
@@ -65,7 +65,8 @@ pub fn address_range(entry: &str) -> Option<String> {
     let (address, prefix) = entry
         .split_once('/')
         .map_or((entry, None), |(address, prefix)| (address, Some(prefix)));
-    // Clients have canonical addresses, so a mapped range would deny nobody.
+    // Reject an IPv4-mapped IPv6 address. Clients' addresses are compared in canonical form, so
+    // such a range would match nobody, and a deny list would silently have no effect.
     let address = address
         .parse()
         .ok()

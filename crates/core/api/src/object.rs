@@ -294,8 +294,11 @@ fn read_body(
     }
 }
 
-/// Reads a canonical body whose metadata has the expected types. Only such a body gets a layout, so
-/// `old` saves work but never changes the result.
+/// The fast path of [`read_body`], for a canonical body whose metadata has the expected types.
+/// Returns `None` for any other body.
+///
+/// The parts that are unchanged since `old` are not parsed again. That saves work, but never
+/// changes the result.
 fn read_regular(body: &[u8], old: Option<&Object>) -> Option<(Arc<Metadata>, Layout)> {
     let layout = Layout::of(body, &old.map(Object::parts).unwrap_or_default())?;
     let around = layout.around_managed(body);

@@ -20,9 +20,11 @@ pub const NODE_MEMORY: &str = "the node's";
 pub const NODE_RESTARTED: &str = "The container could not be located after the node restarted";
 /// The message of a container that its node stopped in order to give it a new image or size.
 pub const STOPPED_FOR_CHANGE: &str = "The node stopped the container, because its spec changed";
-/// Begins the message of a container that its node stopped, and is followed by the probe or hook.
+/// Begins the message of a container that its node stopped because a probe or hook failed. The name
+/// of that probe or hook follows.
 pub const STOPPED_FOR_FAILING: &str = "The node stopped the container, because it failed its ";
-/// Begins the message of a node whose Engine answers, but whose containers fail its check.
+/// Begins the message of a node whose Docker Engine responds, but whose containers fail the node's
+/// check.
 pub const CONTAINERS_FAIL: &str = "containers do not work";
 /// A pod cannot mount a replicated claim on its node.
 pub const NEEDS_FUSE: &str = "Linux containers need FUSE";
@@ -54,9 +56,9 @@ pub mod scheduling {
         "node(s) didn't satisfy existing pods anti-affinity rules";
     pub const NO_NODES: &str = "no nodes available to schedule pods";
     pub const FUSE: &str = "node(s) didn't have FUSE, which containers need for a replicated claim";
-    /// Followed by the name of a handler.
+    /// Begins the reason about a missing runtime. The name of the handler follows.
     pub const RUNTIME: &str = "node(s) didn't have the runtime ";
-    /// Followed by the name of a resource.
+    /// Begins the reason about a shortage. The name of the resource follows.
     pub const INSUFFICIENT: &str = "Insufficient ";
     pub const INSUFFICIENT_CPU: &str = "Insufficient cpu";
     pub const INSUFFICIENT_MEMORY: &str = "Insufficient memory";

@@ -49,11 +49,14 @@ pub const MOVE: &str = "coracle.dev/move";
 /// The annotation that explains why a local volume's last move failed. The volume stayed where it
 /// was.
 pub const MOVE_FAILED: &str = "coracle.dev/move-failed";
-/// The annotation that holds the last [`Move`] that has succeeded, as JSON. It tells the nodes which
-/// of their kept files are only a second copy.
+/// The annotation that holds the last [`Move`] that has succeeded, as JSON. From it, a node can
+/// tell that files which it keeps for the volume are only a second copy of the moved ones.
 pub const LAST_MOVE: &str = "coracle.dev/last-move";
-/// The annotation that marks the volume of a generic ephemeral volume's claim if it is `"true"`.
-/// The claim is gone by the time that its files are released.
+/// The annotation that is `"true"` on a volume which was provisioned for a pod's generic ephemeral
+/// volume.
+///
+/// The volume needs its own mark, because its claim is gone by the time that its files are
+/// released.
 pub const EPHEMERAL: &str = "coracle.dev/ephemeral";
 /// The annotation that names a moved volume's former node, until that node has removed the old
 /// directory.
@@ -357,8 +360,8 @@ impl<'a> PersistentVolume<'a> {
             "kind": "PersistentVolumeClaim", "apiVersion": "v1", "namespace": metadata.namespace(), "name": metadata.name(),
             "uid": metadata.uid(), "resourceVersion": metadata.resource_version(),
         }}});
-        // An existing reference keeps its origin, so a user's pre-binding is not marked as the
-        // controller's.
+        // Mark the binding as the controller's only if the volume had no `claimRef`. An existing
+        // reference may be a user's pre-binding, and must keep that origin.
         if !self.spec().claim_ref().exists() {
             patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
         }

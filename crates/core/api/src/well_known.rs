@@ -34,9 +34,11 @@ pub const PODS_MOVED: &str = "PodsMoved";
 
 // Workloads.
 
-/// The annotation of a pod that its ReplicaSet deletes once a replacement is available. Its value is
-/// the pod's UID, so that it has no effect in a template. If `/stand-in` follows the UID, the
-/// replacement only stands in while the pod's node is suspect, and the pod is not deleted.
+/// The annotation of a pod that its ReplicaSet deletes once a replacement is available.
+///
+/// Its value is the pod's UID, so that a copy of the annotation in a template has no effect. If
+/// `/stand-in` follows the UID, the replacement only stands in while the pod's node is suspect, and
+/// the pod is not deleted.
 pub const MOVING_ANNOTATION: &str = "coracle.dev/moving";
 /// The label that tells the pods of a Deployment's ReplicaSets apart.
 pub const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";

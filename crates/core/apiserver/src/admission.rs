@@ -101,7 +101,8 @@ fn is_webhook_configuration(plural: &str) -> bool {
 /// or delete a broken configuration, and that bootstrapping and members never depend on a pod.
 fn is_exempt(context: &Context<'_>) -> bool {
     let user = &context.request.user;
-    // The name alone grants no exemption: the user must also be in `system:masters`.
+    // The name alone grants no exemption: the user must also be in `system:masters`. Requests for
+    // policies and bindings are exempt too, or a broken policy could prevent its own repair.
     let is_own = (user.name == SERVER || user.name.starts_with(MEMBERS)) && user.is_master();
     is_own || (context.path.group == GROUP && !is_webhook_configuration(&context.path.resource))
 }
@@ -218,8 +219,8 @@ fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Resul
             strategy.admit(&mut context.for_strategy(), &mut attributes.object)?;
             if attributes.object != before {
                 strategy.default(&mut attributes.object);
-                // No policy or webhook has run before this point in the first round, so only a
-                // later change calls for reinvocation.
+                // In the first round, no policy or webhook has seen the object yet, so none has to
+                // run again because of this change.
                 if reinvocation.round() > 0 {
                     reinvocation.changed();
                 }

@@ -112,7 +112,9 @@ pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) ->
         {
             budget_busy(&budget.name)
         }
-        // Another object may be the first revocation. Clients often take AlreadyExists for success.
+        // A precondition failed, possibly on another object, such as the list of revocations, which
+        // did not exist when the request was checked. Report a conflict even then, because clients
+        // often take `AlreadyExists` for success.
         Refused::Exists(_) | Refused::Modified(_) => Status::modified(group_resource, &key.name),
         Refused::Terminating(crd) if crd.resource == CUSTOM_RESOURCE_DEFINITIONS => {
             crd_terminating(group_resource, &key.name)

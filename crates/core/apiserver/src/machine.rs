@@ -30,8 +30,8 @@ use crate::tunnel::TunnelSpec;
 use crate::watcher::Watcher;
 use crate::{error, response, route};
 
-/// How long after its first wait a request may still start another. Kubernetes waits about as long
-/// for the `default` ServiceAccount.
+/// A request may wait for a later view several times, but starts no new wait this long after its
+/// first. Kubernetes waits about as long for the `default` ServiceAccount.
 const WAITING_MAX: Duration = Duration::from_secs(2);
 
 /// The input that resumes a machine.
@@ -394,7 +394,8 @@ impl RequestMachine {
     }
 
     fn refused(&mut self, view: &View, now: Now, pending: Pending, refused: Refused) -> Next {
-        // If another writer took the value, the next run sees that and gives a precise reason.
+        // A retry also helps if another writer has taken an address or port that this request
+        // wanted: the next run sees that in its view, and reports a precise error.
         if self
             .retries
             .allow(now.mono, &pending.key, pending.generated_name, &refused)

@@ -150,7 +150,8 @@ impl<'a, 'b> Converter<'a, 'b> {
             .iter_mut()
             .filter(|object| text(object, "apiVersion") != api_version)
         {
-            // Pruning may have removed the spec, and the views skip an object without one.
+            // Pruning may have removed the spec, and the conversion between autoscaler versions
+            // skips an object without one.
             default(object, "spec", json!({}));
             let source = resource_of(text(object, "apiVersion")).unwrap_or(requested);
             source.to_stored(object);
@@ -186,7 +187,8 @@ impl Versions for Converter<'_, '_> {
         self.outcome = target
             .convert_without_defaults(self.context.calls, &mut objects)
             .map(drop);
-        // All versions of a custom kind have the same type id, each in its own table.
+        // Each version of a custom kind has its own schema table, and the kind has the same type ID
+        // in all of them.
         self.outcome.is_ok().then(|| {
             (
                 Arc::clone(&target.version().schema),

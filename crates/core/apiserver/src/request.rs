@@ -68,7 +68,7 @@ impl Verb {
             Self::Patch => "patch",
             Self::Delete => "delete",
             Self::DeleteCollection => "deletecollection",
-            // Kubernetes has no verb for it, so only a rule for all verbs allows it.
+            // Kubernetes has no RBAC verb for OPTIONS, so only a rule for all verbs allows it.
             Self::Options => "",
         }
     }

@@ -194,7 +194,7 @@ pub(crate) fn write_partial(object: &Object, out: &mut Vec<u8>) {
     );
     object.revision().write(out);
     out.extend_from_slice(br#"","#);
-    // Skip the stored opening brace: the metadata object was opened above.
+    // The metadata object was opened above, so skip the opening brace of the stored metadata.
     out.extend_from_slice(&object.metadata_json()[1..]);
     out.push(b'}');
 }

@@ -214,8 +214,8 @@ fn authorize(
         access
             .check(user, attributes)
             .map_err(|status| Stage::Authorization.mark(request, status, ""))?;
-        // A stream into a pod can change it, but a WebSocket is opened with GET. So `create` is
-        // required as well.
+        // A WebSocket is opened with GET, but a stream into a pod can change that pod. Permission
+        // to `get` is therefore not enough, and the user needs `create` as well.
         match attributes {
             Attributes::Resource(requested)
                 if verb == Verb::Get

@@ -27,11 +27,11 @@ const MEMORY_ASSUMED: u64 = 8 << 30;
 /// A namespace gets at most the store's quota divided by this number, so that one namespace cannot
 /// fill the store.
 const NAMESPACE_PARTS: u64 = 4;
-/// A namespace gets one more share of quota for every this many nodes. Namespace admins cannot
-/// exploit this, since they cannot add nodes.
+/// A namespace's quota grows with the cluster: it gets one more share for every this many nodes.
+/// Namespace admins cannot exploit this, since they cannot add nodes.
 const NODES_PER_SHARE: usize = 256;
-/// Each [`Priority`] may use an extra `1 / RESERVE_PARTS` of a quota, compared with the priority
-/// below it.
+/// The size of one reserve, as a fraction of the quota: `1 / RESERVE_PARTS`. Each [`Priority`] may
+/// use one reserve more than the priority below it, so that updates still work in a full store.
 const RESERVE_PARTS: u64 = 8;
 
 /// How far a write may exceed a quota. The discriminant is the number of reserves that it may use.

@@ -43,8 +43,8 @@ const LEASES_EVERY: Duration = Duration::from_secs(5);
 /// with its last sent version.
 #[derive(Debug)]
 struct NodeLeases {
-    /// For a resumed watch, the revision at which the client knows the Nodes. The first poll takes
-    /// it.
+    /// For a resumed watch, the revision up to which the client has seen the Nodes. The first poll
+    /// uses it to work out which Leases the client has, and clears it.
     resumes: Option<Revision>,
     heartbeats: Heartbeats,
     sent: BTreeMap<ObjectKey, Arc<Object>>,
@@ -179,7 +179,9 @@ impl Watcher {
             .map_or(Ok(Vec::new()), |known| view.changes_after(&NODES, known))
         {
             Ok(missed) => {
-                // Undoing the missed changes gives the Leases that the client has.
+                // The client's Leases are those of the Nodes that existed when it left off. Work
+                // them out by undoing, newest first, each creation and deletion of a Node since
+                // then.
                 for change in missed
                     .iter()
                     .rev()
@@ -272,7 +274,8 @@ impl Watcher {
         } else {
             self.emit_initial(now, &mut output);
             if output.is_full() {
-                // Changes may follow the initial objects.
+                // The initial objects have filled this poll. More of them, or changes, may be
+                // waiting, so ask the driver to poll again at once.
                 output.full = true;
             } else {
                 self.emit_changes(view, now, &mut output);
@@ -400,7 +403,7 @@ impl Watcher {
     }
 
     fn presenter(&self, now: Now) -> Presenter<'_> {
-        // Only lists and Scales need the CRD.
+        // The presenter needs the CRD only for lists and Scales, and a watch sends neither.
         Presenter {
             resource: &self.resource,
             strategy: &self.strategy,
@@ -416,7 +419,7 @@ impl Watcher {
 struct Output {
     frames: Vec<Bytes>,
     bytes: usize,
-    /// More events wait than this poll may return.
+    /// Whether more events are waiting than this poll may return.
     full: bool,
     closed: bool,
 }

@@ -14,7 +14,7 @@ pub enum Plugin {
     MutatingAdmissionPolicy,
     MutatingAdmissionWebhook,
     NamespaceLifecycle,
-    /// The only one that is off by default.
+    /// This is the only plugin that is off by default.
     OwnerReferencesPermissionEnforcement,
     PersistentVolumeClaimResize,
     PodResizeValidator,

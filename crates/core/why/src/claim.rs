@@ -115,7 +115,8 @@ pub(crate) fn needs_attention(view: &AuthorizedView<'_>, claim: &Object) -> bool
         return PersistentVolumeClaim(&claim.value(None)).status().phase() == "Lost";
     };
     let volume = PersistentVolume(&volume);
-    // The pods of any other claim wait for its restore, and say so.
+    // A pending restore is reported here only for a database. Any other claim is mounted by its
+    // pods, which wait for the restore and report that themselves.
     let is_database = || PersistentVolumeClaim(&claim.value(None)).is_database();
     volume.status().reason() == storage::DIRECTORY_FAILED
         || (volume.awaits_restore() && is_database())

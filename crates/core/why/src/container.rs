@@ -310,7 +310,8 @@ impl ContainerCheck<'_> {
                 "Start Docker Engine on the node, or use a WebAssembly image.",
             )
         } else if mentions(&[".sock: permission denied"]) {
-            // This is not a registry's refusal, which the next case would take it for.
+            // Docker Engine's socket has refused the node. This case must come before the next one,
+            // which would take the word "denied" for a registry's refusal.
             (
                 "cannot be pulled as WebAssembly, and the node may not use Docker Engine",
                 "For a container, restart the member as a user of the group docker. Otherwise, check the image's name.",
@@ -447,7 +448,8 @@ impl ContainerCheck<'_> {
         finding.advise("Check that the probe uses the port and path that the program serves.")
     }
 
-    /// Begins the cause if a probe's port listens only on loopback.
+    /// If a probe's port listens only on loopback, returns the first part of the sentence that
+    /// gives this as the cause.
     fn hidden_from(&self, kind: &str) -> Option<String> {
         let port = loopback::probed_port(self.pod, self.probe_of(kind))?;
         Some(format!(

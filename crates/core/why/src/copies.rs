@@ -263,7 +263,7 @@ fn how_to_regain_majority(volume: &ReplicatedVolume, observed: &Observed) -> &'s
     }
 }
 
-/// Completes a sentence whose subject is the copy.
+/// Describes the state of a copy, as the rest of a sentence that begins with the copy.
 fn describe(volume: &ReplicatedVolume, copy: &PlacedCopy, observed: &Observed) -> &'static str {
     let placement = &volume.placement;
     let report = observed.report_of(copy);

@@ -178,7 +178,8 @@ pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation
         .find(|object| AnyObject(object).kind() == "Pod");
     if let (Verdict::Failing | Verdict::Unknown, Some(pod)) = (verdict, pod) {
         let found = history::changes(view, Pod(pod));
-        // A configuration change can only explain the failure of a program that has actually run.
+        // Suggest a review of a changed ConfigMap or Secret only if there are logs to read. Without
+        // logs the program has never run, so its configuration cannot have made it fail.
         let suspects = found
             .review
             .filter(|_| !wanted.is_empty())

@@ -100,7 +100,8 @@ impl Finding {
         let saved_at = metadata.unfinished_restore()?;
         let namespace = shell_safe(metadata.namespace());
         let repeat = format!("coracle snapshot restore FILE -n {namespace} --existing replace");
-        // The cause has the command too, because a summary shows nothing else.
+        // Repeat the command in the cause, because a summary shows only the cause and not the
+        // advice.
         let finding = Self::failing(format!(
             "The restore of {} has not finished; if it was interrupted, run `{repeat}`.",
             title(object)

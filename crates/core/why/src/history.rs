@@ -138,7 +138,8 @@ pub(crate) fn changes(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Changes {
         .iter()
         .map(Event)
         .filter(|event| event.r#type() == "Warning")
-        // A healthy pod has this warning from its start.
+        // Ignore this warning. Even a healthy pod has it from its start, so it does not mark the
+        // beginning of a failure.
         .filter(|event| event.reason() != "UnmountedVolume")
         .filter_map(first_seen)
         .min();
@@ -192,8 +193,8 @@ pub(crate) fn changes(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Changes {
             }
         }
     }
-    // Nothing records when a Deployment returned to an earlier template, and the revision before
-    // that is usually the one that it was meant to undo.
+    // Skip a revision that a rollback has reused. Nothing records when the Deployment returned to
+    // it, and advice to undo it would usually lead back to the revision that was faulty.
     let revisions = revisions(view, pod).filter(|(_, _, own)| !is_reused(own));
     if let Some((workload, before, own)) = revisions {
         let difference = difference(template(&before), template(&own));

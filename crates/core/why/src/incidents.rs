@@ -24,13 +24,13 @@ const SHOWN_MAX: usize = 20;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Incident {
-    /// When it last occurred.
+    /// When the incident last occurred.
     #[serde(with = "crate::time")]
     pub time: SystemTime,
-    /// When it first occurred. That may be more than a day ago.
+    /// When the incident first occurred. That may be more than a day ago.
     #[serde(with = "crate::time")]
     pub first: SystemTime,
-    /// How often it has occurred since then.
+    /// How often the incident has occurred since `first`.
     pub count: u64,
     /// The pod's name. The pod may no longer exist.
     pub pod: String,
@@ -69,7 +69,8 @@ impl Recorded {
         let namespace = namespace(object);
         let uid = AnyObject(object).metadata().uid();
         match AnyObject(object).kind() {
-            // A StatefulSet gives a pod's replacement the same name.
+            // Match by name instead of UID, because a StatefulSet gives a pod's replacement the
+            // same name.
             "Pod" => Self::select(view, namespace, |event| event.related().name() == name),
             "Node" => Self::select(view, "", |event| annotation(event, incident::NODE) == name),
             "Service" => {
@@ -87,7 +88,8 @@ impl Recorded {
                     event.reason() == incident::FAILED_OVER && is_about(event, &workloads)
                 })
             }
-            // The name also finds those of a workload that was deleted and created again.
+            // Matching by name also finds the incidents of a workload that was deleted and created
+            // again.
             kind => Self::select(view, namespace, |event| {
                 let subject = event.involved_object();
                 (subject.kind() == kind && subject.name() == name)
@@ -110,7 +112,7 @@ impl Recorded {
             .map(|event| to_json(event))
             .filter(|event| is_recent(Event(event)) && is_wanted(Event(event)))
             .collect();
-        // As in the store, the restarts of nodes are the first to go.
+        // If there are too many incidents, drop the restarts of nodes first, as the store does.
         events.order_by_key(|event| {
             let is_routine = Event(event).reason() == incident::NODE_RESTARTED;
             (is_routine, Reverse(Event(event).last_timestamp()))
@@ -136,8 +138,11 @@ impl Recorded {
         self.0.iter().map(Event).filter_map(incident).collect()
     }
 
-    /// Returns the log of the latest crash in a namespace, if that is still its container's last
-    /// exit. An Event must not quote a log, which needs another permission.
+    /// Returns the log to read for the latest crash in a namespace, if that crash is still its
+    /// container's last exit.
+    ///
+    /// The incident's Event cannot quote the log itself, because reading a log needs another
+    /// permission than reading Events.
     pub(crate) fn log(&self, view: &AuthorizedView<'_>, namespace: &str) -> Option<Log> {
         let mut events = self.0.iter().map(Event);
         let crash = events.rfind(|event| event.reason() == incident::CRASHED)?;

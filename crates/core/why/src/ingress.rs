@@ -14,7 +14,7 @@ use crate::ports::listener_for;
 use crate::value::{name, namespace, target};
 use crate::{AuthorizedView, Verdict, service};
 
-/// The reasons of the faults that fail no request.
+/// The reasons of those faults of an Ingress that do not make any request fail.
 const HARMLESS: [&str; 2] = ["AnnotationIgnored", "ParametersIgnored"];
 /// How many of an Ingress's Services are examined.
 const BACKENDS_MAX: usize = 32;
@@ -52,7 +52,8 @@ pub(crate) fn find(view: &AuthorizedView<'_>, ingress: &Value) -> Finding {
     unhealthy_backend(view, ingress).unwrap_or_else(|| serving(ingress, listener))
 }
 
-/// Relies on the status of an Ingress that another member or controller serves.
+/// Explains an Ingress that another member or controller serves. Its status is the only evidence,
+/// so this returns `None` if the status has no address.
 fn served_elsewhere(view: &AuthorizedView<'_>, ingress: &Value) -> Option<Finding> {
     items(&ingress["status"]["loadBalancer"], "ingress").first()?;
     Some(unhealthy_backend(view, ingress).unwrap_or_else(|| {
@@ -61,7 +62,8 @@ fn served_elsewhere(view: &AuthorizedView<'_>, ingress: &Value) -> Option<Findin
 }
 
 fn of_fault(view: &AuthorizedView<'_>, ingress: &Value, fault: &Fault) -> Finding {
-    // The message reveals as much as its Event, such as whether a Secret exists.
+    // The fault's message reveals as much as the Event about it, such as whether a Secret exists.
+    // Showing it therefore needs the permission to list Events.
     if !view.may_list(EVENTS, namespace(ingress)) {
         return Finding::unknown("you may not list the Events of the Ingress");
     }

@@ -37,7 +37,7 @@ pub(crate) fn probed_port(pod: Pod<'_>, probe: Probe<'_>) -> Option<u16> {
     targets.into_iter().find_map(|port| hidden(pod, port))
 }
 
-/// Adds the remedy to a finding about such a port.
+/// Adds the remedy to a finding about a port that listens only on loopback.
 pub(crate) fn with_remedy(finding: Finding, pod: Pod<'_>) -> Finding {
     let finding = finding.advise("Make the program listen on 0.0.0.0.");
     let mut statuses = pod.status().init_and_main_statuses();
@@ -49,7 +49,8 @@ pub(crate) fn with_remedy(finding: Finding, pod: Pod<'_>) -> Finding {
     finding
 }
 
-/// Looks for a `targetPort` that one of these pods keeps to itself.
+/// Looks for a `targetPort` on which one of these pods listens only on loopback, where the Service
+/// cannot reach it.
 pub(crate) fn behind_service(service: Service<'_>, pods: &[Value]) -> Option<Finding> {
     pods.iter().map(Pod).find_map(|pod| {
         let targets = service.spec().ports();
@@ -63,7 +64,9 @@ pub(crate) fn behind_service(service: Service<'_>, pods: &[Value]) -> Option<Fin
     })
 }
 
-/// Mentions such a port of a healthy pod, unless the pod declares that it serves others.
+/// Returns a remark about a healthy pod that listens on some port only on loopback. If the pod
+/// declares its ports and this is not one of them, it is probably private on purpose, and gets no
+/// remark.
 pub(crate) fn remark(pod: Pod<'_>) -> Option<String> {
     let declared = pod
         .spec()

@@ -186,8 +186,8 @@ impl Members {
         }
     }
 
-    /// Limits the summary's promise to the control plane, if it makes one. `exception` says what
-    /// does not survive a loss.
+    /// Narrows a summary which says that the cluster tolerates the loss of a voter, so that it says
+    /// this only of the control plane. `exception` says what would not survive the loss.
     pub(crate) fn limit_summary(&mut self, exception: &str) {
         if let Some(spare) = self.spare_voters().filter(|spare| *spare > 0) {
             self.summary = format!(

@@ -85,7 +85,8 @@ pub fn container_failure(node: Node<'_>) -> Option<String> {
     has_failed.then(|| on_node(node, runtime.message()))
 }
 
-/// Returns the cause and the remedy if a node's containers work, but lack replicated claims.
+/// Returns the cause and the remedy if a node's containers work, but cannot mount replicated claims
+/// because FUSE is unusable.
 pub fn fuse_failure(node: Node<'_>) -> Option<String> {
     let condition = |kind| node.status().conditions().of_type(kind);
     let fuse = condition(FUSE_CONDITION);
@@ -93,7 +94,8 @@ pub fn fuse_failure(node: Node<'_>) -> Option<String> {
     (runs_containers && fuse.status() == "False").then(|| on_node(node, fuse.message()))
 }
 
-/// Whether any container has a replicated claim. Its pod fails over only to a node with FUSE.
+/// Returns whether any container in the cluster has a replicated claim. Its pod can fail over only
+/// to a node with FUSE.
 fn is_fuse_in_use(view: &AuthorizedView<'_>) -> bool {
     let is_replicated =
         |volume: &Object| ReplicatedVolume::of(PersistentVolume(&volume.value(None))).is_some();
@@ -206,6 +208,8 @@ pub(crate) fn find(view: &AuthorizedView<'_>, node: Node<'_>) -> Finding {
             format!("kubectl uncordon {}", shell_safe(name)),
         );
     }
+    // A node without FUSE is a problem only if it holds copies of replicated volumes, and some
+    // container uses such a volume.
     if let Some(cause) = fuse_failure(node)
         && is_declared(node.json(), FEATURE_REPLICATED_VOLUMES)
         && is_fuse_in_use(view)

@@ -42,7 +42,7 @@ pub struct Overview {
     #[serde(rename = "needsAttention")]
     pub needs_attention: bool,
     /// What needs attention, with up to ten problems for each section. Likely causes come before
-    /// their effects. A risk is no problem, but a section that could not be read is one.
+    /// their effects. A mere risk is not listed here, but a section that could not be read is.
     pub problems: Vec<Problem>,
     /// When the overview was created.
     #[serde(with = "crate::time")]
@@ -162,11 +162,11 @@ pub struct BudgetUsage {
     pub resource: String,
     /// Whether the amounts are bytes. Otherwise they are counts.
     pub in_bytes: bool,
-    /// What all holders together may have.
+    /// The amount that all holders together may have.
     pub limit: u64,
-    /// What they have now.
+    /// The amount that all holders have now.
     pub used: u64,
-    /// The number of requests in its queue.
+    /// The number of requests that are waiting for a part of the budget.
     pub waiting: usize,
     /// The largest holders, in descending order.
     pub holders: Vec<Holder>,
@@ -176,9 +176,9 @@ pub struct BudgetUsage {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Holder {
-    /// Its kind and its name, such as `pod shop/web-0`.
+    /// The holder's kind and name, such as `pod shop/web-0`.
     pub owner: String,
-    /// What it holds.
+    /// The amount that it holds, in the unit of its budget.
     pub amount: u64,
 }
 
@@ -211,14 +211,15 @@ pub struct HealthSummary {
     pub total: usize,
     /// The number of healthy objects.
     pub healthy: usize,
-    /// Whether one of them has failed. One that is starting, stopping or cordoned has not, and an
-    /// ended pod of a healthy workload does not count.
+    /// Whether any of the objects has failed. An object that is starting, stopping or cordoned has
+    /// not failed, and an ended pod of a healthy workload does not count.
     #[serde(default, rename = "needsAttention")]
     pub needs_attention: bool,
-    /// How many have failed, among the first 500 unhealthy ones.
+    /// How many objects have failed, among the first 500 unhealthy ones.
     #[serde(default)]
     pub failing: usize,
-    /// Ten of the unhealthy objects. If any needs attention, one of these does.
+    /// Up to ten of the unhealthy objects. If `needs_attention` is set, they include at least one
+    /// object that is a reason for it.
     pub unhealthy: Vec<UnhealthyObject>,
 }
 
@@ -313,7 +314,8 @@ fn forbidden_sections(
         }
     }
     let mut lists = vec![PODS];
-    // Without the pods, none of these is examined anyway.
+    // Workloads, Services, Ingresses and claims are examined only together with the pods, so their
+    // permissions matter only if the caller may list pods.
     if view.may_list(PODS, namespace) {
         lists.extend(ABOVE_PODS);
         lists.extend([INGRESSES, PERSISTENT_VOLUME_CLAIMS]);
@@ -397,7 +399,8 @@ fn summarize(
     let total = objects.len();
     objects.retain(|object| !is_healthy(object));
     let failed = failed_indexes(view, &objects);
-    // One that is beyond the limit needs attention too, because it may have failed.
+    // Objects beyond the limit are not examined and may have failed, so they need attention too.
+    // Make sure that an object which needs attention is among the few that are shown.
     let unexamined = (objects.len() > EXAMINED_MAX).then_some(EXAMINED_MAX);
     let first_failed = failed.first().copied().or(unexamined);
     if let Some(hidden) = first_failed.filter(|index| *index >= UNHEALTHY_MAX) {
@@ -452,7 +455,8 @@ fn failing(view: &AuthorizedView<'_>, namespace: &str) -> Vec<UnhealthyObject> {
         AnyObject(involved).kind() == "Pod" && find(view, involved).verdict != Verdict::Healthy
     };
     let examined = ABOVE_PODS.into_iter().flat_map(|resource| {
-        // A Deployment speaks for its ReplicaSets, and a CronJob for its Jobs.
+        // Skip the ReplicaSets of a Deployment and the Jobs of a CronJob, because their owner
+        // reports the same failure.
         let is_part = |object: &Object| {
             let owner = object.metadata().controller();
             owner.is_some_and(|owner| matches!(&*owner.kind, "Deployment" | "CronJob"))

@@ -24,8 +24,10 @@ const EXAMINED_MAX: usize = 16;
 /// The maximum number of claims to examine for one pod.
 const CLAIMS_MAX: usize = 16;
 
-/// Returns whether [`find`] would call a pod healthy. It examines only the pods that an Event casts
-/// doubt on, so it is cheap enough to run on every pod in a cluster.
+/// Returns whether [`find`] would call a pod healthy.
+///
+/// The full examination is expensive, so it runs only if an Event reports failed requests for the
+/// pod. That makes this cheap enough to call for every pod in a cluster.
 pub(crate) fn is_healthy(view: &AuthorizedView<'_>, object: &Object) -> bool {
     looks_healthy(view, object)
         && !overload::is_overloaded(object)
@@ -102,8 +104,11 @@ pub(crate) fn with_failing_handler(
         })
 }
 
-/// Explains the Ingress's report of a Service's server errors, if one of these pods may have sent
-/// them. A node cannot see the responses of a program that serves HTTP on its own socket.
+/// Explains an Ingress's report that a Service returns server errors, if one of these pods may have
+/// sent them.
+///
+/// If a program serves HTTP on its own socket, its node cannot see the responses, so the Ingress's
+/// report is the only evidence.
 fn behind_failing_service(
     view: &AuthorizedView<'_>,
     report: Event<'_>,
@@ -116,7 +121,8 @@ fn behind_failing_service(
     if selector.is_everything() {
         return None;
     }
-    // A rollout after the report clears it, because the new pods did not cause it.
+    // Suspect only pods that existed at the time of the report. After a rollout, the new pods
+    // cannot have caused it.
     let suspect = pods
         .iter()
         .filter(|pod| !pod.is_terminating() && selector.matches(&pod.metadata().labels))
@@ -192,7 +198,8 @@ pub(crate) fn find(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Finding {
     if node.is_empty() {
         return blocked_by_pressure(view, pod).unwrap_or_else(|| unscheduled(pod));
     }
-    // This comes first, because it also explains the server errors of a pod that sheds requests.
+    // Check for overload before the containers, because it also explains the server errors of a pod
+    // that sheds requests.
     if let Some(finding) = overload::find(pod).filter(|_| pod.is_ready()) {
         return finding;
     }
@@ -413,6 +420,8 @@ fn blocked_by_machine(
             .iter()
             .any(|event| Event(event).message_or_reason().contains(phrase))
     };
+    // The pod's spec does not say whether its images need Docker Engine, so go by what the
+    // scheduler, the node or an earlier run has shown.
     let needs_containers = reasons.contains(&format!("{}{CONTAINER_HANDLER}", scheduling::RUNTIME))
         || is_reported(phrases::CONTAINERS_FAIL)
         || node::has_run_containers(pod);

@@ -53,10 +53,13 @@ impl Ports {
     }
 }
 
-/// Judges the ports of an object by the members' conditions, and by this member's listeners, which
-/// are ahead of its conditions.
+/// Returns whether the ports of a Service or an Ingress are open.
 ///
-/// The cause names a node whatever the caller's permissions are, as the object's Events do.
+/// Members report closed ports in conditions. For this member, `listeners` is consulted too,
+/// because it knows of a change before the condition is written.
+///
+/// The cause names a node regardless of the caller's permissions, because the object's Events
+/// reveal that name too.
 pub fn ports_of(view: &View, listeners: &Listeners, key: &ObjectKey) -> Ports {
     let found = match view.object(key) {
         Some(service) if key.resource == SERVICES => of_service(view, listeners, service),
@@ -77,7 +80,8 @@ fn of_service(view: &View, listeners: &Listeners, service: &Object) -> Option<Po
         if is_open_here && node == listeners.node {
             return None;
         }
-        // A member that is down cannot withdraw its condition. One without a Node has no state.
+        // A member that is down cannot withdraw its condition, so ignore it. A member without a
+        // Node gives no sign of being down, so its condition counts.
         let is_down = status_of(view, node).is_some_and(|it| !Node(&it).is_ready());
         Ports::on_node(node, condition).filter(|_| !is_down)
     });
@@ -113,7 +117,7 @@ fn of_ingress(view: &View, listeners: &Listeners, ingress: &Arc<Object>) -> Opti
         }
     }
     let kind = ingress_condition(has_tls(&value));
-    // A worker serves no Ingresses, and may write anything into its status.
+    // Ignore workers: they serve no Ingresses, and may write anything into their status.
     let may_serve =
         |node: &Object| !is_fake(node) && !node.metadata().labels.contains_key(WORKER_ROLE);
     let is_judged =

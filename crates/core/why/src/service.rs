@@ -88,7 +88,8 @@ pub(crate) fn of_endpoints(view: &AuthorizedView<'_>, service: Service<'_>) -> F
     })
 }
 
-/// If a Service only gives a Job's pods their names, nothing is wrong when they end.
+/// Explains a Service whose pods have all completed. If it only gives a Job's pods their names,
+/// nothing is wrong with that.
 fn with_completed_pods(service: Service<'_>) -> Finding {
     let cause = "All pods that the Service selects have completed, so it has no endpoints.";
     if service.only_names_pods() {

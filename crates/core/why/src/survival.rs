@@ -48,7 +48,8 @@ struct Placed<'a> {
     is_healthy: bool,
     /// The claims that its replacement would get, which excludes ephemeral ones.
     claims: BTreeSet<ObjectKey>,
-    /// It is costly, and only needed if a database is at risk.
+    /// The identity with which the pod opens databases. Finding it is costly, so that happens only
+    /// if a database is at risk.
     database_owner: OnceCell<Owner>,
 }
 
@@ -84,7 +85,7 @@ impl<'a> Placed<'a> {
 struct Claim<'a> {
     object: &'a Object,
     is_database: bool,
-    /// The nodes without any one of which the files are unavailable.
+    /// The nodes that the claim depends on: losing any one of them makes its files unavailable.
     needs: Vec<String>,
 }
 
@@ -102,7 +103,8 @@ impl<'a> Claim<'a> {
             ReplicatedVolume::of(volume).filter(|_| volume.status().phase() == "Bound")?;
         let placement = &replicated.placement;
         let observed = copies::observe(view, &replicated)?;
-        // A copy beside a primary gives up its vote before it stops.
+        // In an orderly stop, a copy gives up its vote first if there is a healthy primary on
+        // another node. The claim then does not depend on the stopping node.
         let primary = placement.primary.and_then(|id| placement.copy(id));
         let resigns = |node: &str| {
             occasion == Occasion::Stop
@@ -144,6 +146,8 @@ pub(crate) fn risks(view: &AuthorizedView<'_>, namespace: &str) -> Option<Vec<Wo
     if state.count(&PODS, scope) == 0 {
         return Some(Vec::new());
     }
+    // The prediction schedules the pods of all namespaces, so the limits apply to the whole cluster
+    // even if the question is about one namespace.
     if state.count(&NODES, None) > NODES_MAX
         || state.count(&PODS, None) > PODS_MAX
         || state.count(&PERSISTENT_VOLUMES, None) > VOLUMES_MAX
@@ -237,7 +241,8 @@ impl<'a> Cluster<'a> {
         risks
     }
 
-    /// Words a reason, without telling the caller about a Secret or ConfigMap that it may not read.
+    /// Describes why a pod would stay, without telling the caller about a Secret or ConfigMap that
+    /// it may not read.
     fn describe(&self, reason: &Stay) -> String {
         if let Stay::MissingObject(object) | Stay::MissingKey { object, .. } = reason {
             let resource = object.resource.clone();
@@ -265,7 +270,8 @@ impl<'a> Cluster<'a> {
         }
         let mut forecast = self.forecast.without(node);
         let members = self.view.members;
-        // A stopping member still votes while its pods move.
+        // A stopping member still votes while it hands its pods over, so the handover needs only
+        // the majority that the cluster has now.
         if self.occasion == Occasion::Stop && members.is_none_or(Members::has_majority) {
             stopped.append(&mut staying_pods(
                 self.state,
@@ -273,7 +279,8 @@ impl<'a> Cluster<'a> {
                 &leaving,
                 Occasion::Stop,
             ));
-            // The pods that no handover moves are left to the failover.
+            // Pods that the handover does not move may still fail over once the node is gone, so
+            // judge them again below.
             leaving.retain(|pod| stopped.get(pod.key()) == Some(&Stay::NotHandedOver));
             stopped.retain(|_, reason| *reason != Stay::NotHandedOver);
         }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The name that accepts everything.
+/// The name with which a user accepts every entry at once.
 const ALL: &str = "all";
 
 /// What a search or a simulation was meant to test, and has not.
@@ -22,20 +22,20 @@ pub struct Untested {
 }
 
 impl Untested {
-    /// The name of the runs that a limit has left out.
+    /// The name of the entry for the runs that a limit has left out.
     #[doc(hidden)]
     pub const SKIPPED_RUNS: &str = "skipped-runs";
-    /// What a Rust test is told below the entries.
+    /// The advice that a failed Rust test prints below the entries.
     #[doc(hidden)]
     pub const ADVICE: &str = "To accept an entry, pass its name to `accept_untested`.";
 
-    /// Accepts the entry with this name, if there is ever going to be one.
+    /// Accepts the entry with this name. The entry may be added later, or never.
     #[doc(hidden)]
     pub fn accept(&mut self, name: impl Into<String>) {
         self.accepted.insert(name.into());
     }
 
-    /// Adds an entry. If its name has one already, the first reason stays.
+    /// Adds an entry. If an entry with this name exists already, it keeps its first reason.
     #[doc(hidden)]
     pub fn add(&mut self, name: impl Into<String>, reason: impl Into<String>) {
         self.reasons

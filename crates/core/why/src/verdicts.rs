@@ -36,7 +36,8 @@ pub struct Verdicts {
     /// verdict is not `Healthy`. Headless Services and those without a selector are left out,
     /// unless a port of theirs is closed. An Ingress is listed only if it is `Failing`.
     pub items: Vec<ObjectVerdict>,
-    /// Whether every object was examined. At most 500 of each kind are, besides the healthy pods.
+    /// Whether every object was examined. At most 500 objects of each kind are examined, not
+    /// counting healthy pods.
     pub complete: bool,
 }
 
@@ -83,7 +84,7 @@ pub fn verdicts(view: &AuthorizedView<'_>, namespace: &str) -> Verdicts {
     Verdicts { items, complete }
 }
 
-/// Examines the first of these objects of one kind, and returns those that are not healthy.
+/// Examines up to [`EXAMINED_MAX`] objects of one kind, and returns those that are not healthy.
 pub(crate) fn unhealthy<'a>(
     view: &AuthorizedView<'_>,
     objects: impl Iterator<Item = &'a Object>,
@@ -99,7 +100,8 @@ pub(crate) fn unhealthy<'a>(
         }
         let finding = find(view, &object);
         let is_unhealthy = if key.resource == INGRESSES {
-            // Another controller may serve it without reporting that, so `Unknown` is no failure.
+            // Another controller may serve the Ingress without reporting that in its status, so the
+            // verdict `Unknown` is no failure here.
             finding.verdict == Verdict::Failing
         } else {
             finding.verdict != Verdict::Healthy
@@ -108,7 +110,8 @@ pub(crate) fn unhealthy<'a>(
     })
 }
 
-/// Other Services often lack endpoints on purpose, such as the cluster's DNS or a Job's name.
+/// Returns whether a Service is meant to route traffic to the pods that it selects. Other Services
+/// often lack endpoints on purpose, such as the cluster's DNS or one that only names a Job's pods.
 fn routes_to_pods(service: Service<'_>) -> bool {
     !service.only_names_pods() && service.spec().selector().entries().next().is_some()
 }

@@ -193,7 +193,8 @@ impl<'a> AuthorizedView<'a> {
         self.check(&ObjectKey::new(resource, namespace, "")).is_ok()
     }
 
-    /// Returns the state for a forecast of scheduling, if the caller may list what that reveals.
+    /// Returns the whole state for a forecast of scheduling. A forecast can reveal any namespace,
+    /// node, pod, claim or volume, so the caller must be allowed to list all of them.
     pub(crate) fn for_scheduling(&self) -> Option<&'a View> {
         let revealed = [
             NAMESPACES,
@@ -232,7 +233,8 @@ impl<'a> AuthorizedView<'a> {
         }
     }
 
-    /// Returns a workload that holds the deleted database of a claim that the caller has read.
+    /// Returns a workload whose existence delays the deletion of a database's claim. The caller has
+    /// already read that claim, and must be allowed to get the workload.
     pub(crate) fn holding_workload(&self, claim: &Value) -> Option<Value> {
         let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, namespace(claim), name(claim));
         let workload = scope::holding_workload(self.view, self.view.object(&key)?)?;
@@ -308,7 +310,8 @@ impl<'a> AuthorizedView<'a> {
         Rc::clone(&self.index(namespace).failed_requests)
     }
 
-    /// Returns whether one of [`Self::failed_requests`] may be about this object.
+    /// Returns whether an Event in [`Self::failed_requests`] has this object's name as its subject.
+    /// It may be about another object with the same name.
     pub(crate) fn has_failed_requests(&self, object: &Object) -> bool {
         let index = self.index(&object.key().namespace);
         let mut events = index.by_name.get(&*object.key().name).into_iter().flatten();

@@ -56,9 +56,11 @@ fn is_complete(workload: Workload<'_>, [desired, present, available, updated]: [
     available >= desired && present == desired && updated.saturating_add(held_back) >= desired
 }
 
-/// Returns whether a workload of this kind has finished rolling out: its controller has observed
-/// the latest change, and it has exactly the desired number of pods, all available. The form that
-/// it has during a restore does not count.
+/// Returns whether a workload of this kind has finished rolling out.
+///
+/// Its controller must have observed the latest change, and it must have exactly the desired number
+/// of pods, all available. A workload that an unfinished restore has stopped or half replaced is
+/// never rolled out.
 pub fn is_rolled_out(kind: &str, object: &Value) -> bool {
     let workload = Workload(object);
     is_observed(workload)
@@ -66,8 +68,10 @@ pub fn is_rolled_out(kind: &str, object: &Value) -> bool {
         && workload.metadata().unfinished_restore().is_none()
 }
 
-/// Returns whether an object of this kind may still have pods of an earlier version. A wait does not
-/// rule that out, because a paused rollout, a partition and the strategy `OnDelete` keep such pods.
+/// Returns whether an object of this kind may still have pods of an earlier version.
+///
+/// That is possible even after a successful wait, because a paused rollout, a partition and the
+/// strategy `OnDelete` keep such pods.
 pub fn may_have_outdated_pods(kind: &str, object: &Value) -> bool {
     let workload = Workload(object);
     let [_, present, _, updated] = counts(kind, workload);
@@ -99,7 +103,8 @@ pub(crate) fn replicated(view: &AuthorizedView<'_>, workload: Workload<'_>) -> F
             ));
         }
     }
-    // A pod is no problem of its workload once its stand-in serves.
+    // A pod on a suspect node gets a stand-in on another node. Once enough other pods are ready,
+    // the suspect pod no longer makes the workload unhealthy.
     if pods.iter().any(|pod| has_stand_in(pod)) {
         let others = pods
             .iter()
@@ -127,7 +132,8 @@ pub(crate) fn replicated(view: &AuthorizedView<'_>, workload: Workload<'_>) -> F
     // An evicted pod remains after it has been replaced, and is no problem once the rollout is
     // complete.
     pods.retain(|pod| !is_complete || pod.attribute("status.phase") != "Failed");
-    // So does a deleted pod on a lost node, until that node returns and confirms its end.
+    // Likewise, a deleted pod on a lost node remains until that node returns and confirms that the
+    // pod has ended. Ignore it once enough other pods exist.
     let staying = pods.iter().filter(|pod| !pod.is_terminating()).count();
     if staying as i64 >= desired && is_complete {
         pods.retain(|pod| {

@@ -72,9 +72,9 @@ pub struct BackupSummary {
     pub revision: u64,
     /// The index of the last log entry that the backup includes.
     pub index: u64,
-    /// That entry's term.
+    /// The Raft term of the last log entry that the backup includes.
     pub term: u64,
-    /// That entry's time.
+    /// The time of the last log entry that the backup includes.
     pub time: SystemTime,
     /// The number of objects per resource, keyed by names such as `deployments.apps`.
     pub objects: BTreeMap<String, usize>,

@@ -30,7 +30,7 @@ pub struct Trace {
     pub entries: Vec<TraceEntry>,
     /// The number of earlier entries that were dropped at that limit.
     pub dropped: u64,
-    /// The hash of those entries.
+    /// The hash of the dropped entries, so that the digest still covers them.
     dropped_hash: Vec<u8>,
 }
 

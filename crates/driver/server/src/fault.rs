@@ -316,8 +316,8 @@ impl Fault {
         Self::lasting(Effect::ApiOutage, duration)
     }
 
-    /// For a write and all later requests of the client within `duration`, no webhook can be
-    /// reached. Each webhook's `failurePolicy` decides what that means.
+    /// No webhook can be reached for a selected write, nor for any later request of the client
+    /// within `duration`. Each webhook's `failurePolicy` decides whether the request then fails.
     pub fn webhook_outage(duration: Duration) -> Self {
         Self::lasting(Effect::WebhookOutage, duration)
     }

@@ -91,8 +91,8 @@ impl fmt::Display for SearchSummary {
     }
 }
 
-/// A bug, what a search has not tested, or the reason why it cannot run. `Display` and `Debug`
-/// print the whole report.
+/// The reason why a search did not pass: it found a bug, left something untested, or could not run.
+/// `Display` and `Debug` print the whole report.
 pub struct SearchFailure {
     plan: Vec<Fault>,
     problems: Vec<String>,

@@ -37,7 +37,8 @@ pub enum FaultKind {
     ShortWrites,
     /// A crash can leave an append cut off at any byte, or garbage. This needs [`Self::Crash`].
     TornAppends,
-    /// A crash can lose names until a directory is synced. This needs [`Self::Crash`].
+    /// A crash can undo the creation, renaming or removal of a file, unless its directory has been
+    /// synced since. This needs [`Self::Crash`].
     LostNames,
     /// What a program writes to a connection arrives in pieces.
     SplitSegments,

@@ -24,21 +24,25 @@ const STARTUP: &str = "startup";
 pub struct PlannedFault {
     /// What happens.
     pub fault: Disruption,
-    /// When it is injected, up to 24 hours. Time zero is when the application is ready and the
-    /// checks have started.
+    /// When the fault is injected, up to 24 hours after time zero. Time zero is when the
+    /// application is ready and the checks have started.
     pub at: Duration,
-    /// Whether it comes before time zero instead. It then needs a trigger, for which it waits from
-    /// when the manifest is applied until the application is ready, and `at` must be zero.
+    /// Whether the fault happens while the application starts, before time zero.
+    ///
+    /// Such a fault needs a trigger, and `at` must be zero. It waits for the trigger from when the
+    /// manifest is applied until the application is ready.
     pub is_at_startup: bool,
-    /// Skips the fault unless this pod is then the one that sends the most to the application's
-    /// other pods. That is usually their leader.
+    /// If set, the fault is skipped unless this pod is sending the most traffic to the
+    /// application's other pods when the fault is due. The busiest pod is usually their leader.
     pub if_busiest: Option<FaultTarget>,
-    /// The calls that it waits for from then on. If they take more than 5 seconds, it is not
-    /// injected. If they begin with the start of a workload's pod, they may take as long as faults
-    /// can begin.
+    /// The calls of a guest that the fault waits for, once its time has come.
+    ///
+    /// If the calls do not happen within 5 seconds, the fault is not injected. A trigger that
+    /// begins with the start of a workload's pod may wait longer, until the period in which faults
+    /// can begin is over.
     pub trigger: Option<Trigger>,
-    /// How much later it is healed, up to 24 hours. This is zero for a pod's crash, silenced
-    /// connections, an eviction and an update, which have nothing to heal.
+    /// How long the fault lasts before it is healed, up to 24 hours. This is zero for a pod's
+    /// crash, silenced connections, an eviction and an update, which have nothing to heal.
     pub duration: Duration,
 }
 
@@ -48,7 +52,8 @@ impl PlannedFault {
         self.at + self.duration
     }
 
-    /// A fault before time zero cannot depend on the cluster's topology, which is read only then.
+    /// Returns whether the fault may come before time zero. The cluster's topology is read only at
+    /// time zero, so an earlier fault can depend neither on nodes nor on the busiest pod.
     fn can_be_at_startup(&self) -> bool {
         let is_on_pods = matches!(self.fault, Disruption::Fault(_))
             && !self

@@ -19,8 +19,8 @@ use crate::timeline::Timeline;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Detail {
-    /// Everything near each fault: the 40 lines before it begins, takes effect or is healed, and
-    /// the 80 after that. Of the end of the run, it has 30 lines, and 10 messages or other calls.
+    /// The lines around each fault: 40 before it begins, takes effect or is healed, and 80 after.
+    /// The end of the run is shown too, with 30 lines and 10 messages or other calls.
     Excerpt,
     /// Every line that the cluster's trace has kept, with all messages, disk calls and store calls.
     Everything,
@@ -71,19 +71,19 @@ impl Summary {
         self.seed
     }
 
-    /// Returns how often each situation has occurred that a program has marked with a line such as
-    /// `coracle-sometimes: the log was torn: true`, by its name.
+    /// Returns how often each marked situation has occurred, by its name. A program marks a
+    /// situation by printing a line such as `coracle-sometimes: the log was torn: true`.
     pub fn situations(&self) -> &BTreeMap<String, Occurrences> {
         &self.situations
     }
 
-    /// Returns how often the faults have caused each [`Exercise`], including those that they never
-    /// have. Those about stores are present only if the application uses one.
+    /// Returns how often the faults have caused each [`Exercise`], including the exercises that
+    /// never occurred. Exercises about stores are listed only if the application uses a store.
     pub fn exercised(&self) -> &BTreeMap<Exercise, Occurrences> {
         &self.exercised
     }
 
-    /// Returns the workloads, and the pods without one, that no fault has hit under any seed.
+    /// Returns the workloads and standalone pods that no fault has hit under any seed.
     pub fn spared(&self) -> &BTreeSet<FaultTarget> {
         &self.spared
     }

@@ -45,8 +45,8 @@ impl Initializer {
 }
 
 impl Lifecycle {
-    /// Hashes everything but the settings that an initialization and its checks depend on. Returns
-    /// `None` if this handle does not initialize.
+    /// Hashes the inputs of an initialization: the host's key, the component and the world. The
+    /// settings have a hash of their own. Returns `None` if this handle has no initializer.
     pub(super) async fn inputs(&self, component: Bytes) -> Result<Option<String>, PluginError> {
         let Some(initializer) = &self.initializer else {
             return Ok(None);
@@ -56,7 +56,8 @@ impl Lifecycle {
         Ok(Some(hash(inputs.as_bytes())))
     }
 
-    /// Writes the Deployment with its current image, if that has the same inputs and settings.
+    /// Avoids a second initialization: if the current image was made from the same inputs and
+    /// settings, writes the Deployment with that image. Returns `None` if a new image is needed.
     pub(super) async fn keep_image(
         &self,
         inputs: &str,
@@ -179,7 +180,8 @@ impl Lifecycle {
         let client = ComponentClient::new(&target, move || server.reach());
         let client = client.map_err(PluginError::invalid)?;
         let call = client.call(|store, instance| instrumented.initialize(job, store, instance));
-        // The context keeps the call away from the stub of a pod on another member.
+        // A call with a local context cannot leave this member, so the closure always gets the real
+        // instance, never the stub of a remote one.
         call.local_context(())
             .await
             .map_err(|error| self.failure(&error).caused_by(error))
@@ -224,7 +226,7 @@ fn pod_from(mut template: Value, key: &ObjectKey, image: &str, node: &str) -> Va
     let spec = &mut template["spec"];
     spec["containers"][0]["image"] = image.into();
     spec["nodeName"] = node.into();
-    // The selector is for the imports of the previous version.
+    // The node selector was made for the imports of the previous version, so drop it.
     spec["nodeSelector"].take();
     spec["restartPolicy"] = "Never".into();
     template

@@ -3,9 +3,11 @@
 /// A comma-separated list of the [`Capability`] names that the pod's guests do not get.
 pub const DENIED_CAPABILITIES: &str = "coracle.dev/denied-capabilities";
 
-/// The label of a Node that runs WebAssembly and enforces [`DENIED_CAPABILITIES`]. Other nodes
-/// cannot run such a pod, so a plugin's pods select this label. The prefix is that of
-/// interfaces, because workers may set such labels and nodes remove the stale ones.
+/// The label of a Node that runs WebAssembly and enforces [`DENIED_CAPABILITIES`].
+///
+/// Other nodes cannot run a pod with that annotation, so a plugin's pods select this label. It
+/// shares the prefix of the labels for interfaces, because workers may set labels with that prefix,
+/// and nodes remove the stale ones.
 pub const ENFORCEMENT_LABEL: &str = "interfaces.coracle.dev/denied-capabilities";
 
 /// Something that a pod's guests have unless [`DENIED_CAPABILITIES`] names it.

@@ -1,4 +1,5 @@
-//! What a Compose file can say, and the fields of pods and Services cannot.
+//! The labels and annotations for those settings of a Compose file that pods and Services have no
+//! fields for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
@@ -11,15 +12,15 @@ use crate::typed::Pod;
 pub const PROJECT_LABEL: &str = "app.kubernetes.io/part-of";
 /// The label that names an object's service.
 pub const SERVICE_LABEL: &str = "app.kubernetes.io/name";
-/// The pod annotation with the services of its project that it depends on, directly or through
-/// others, separated by commas. They stop after it.
+/// The pod annotation that lists the Compose services on which the pod depends, directly or
+/// indirectly, separated by commas. When a node stops, those services stop after the pod.
 pub const DEPENDS_ON: &str = "coracle.dev/depends-on";
 /// The Deployment annotation with the UID of the last pod whose success has scaled it to zero.
 pub const FINISHED_POD: &str = "coracle.dev/finished-pod";
 /// The pod annotation with the [`ContainerOptions`], as JSON.
 pub const CONTAINER_OPTIONS: &str = "coracle.dev/container-options";
-/// The Service annotation with the names that lead the Compose pods of its namespace to it. They
-/// are in lower case, separated by commas, and may contain underscores and dots.
+/// The Service annotation that lists the host names under which the Compose pods of its namespace
+/// reach it. They are in lower case, separated by commas, and may contain underscores and dots.
 pub const HOST_NAMES: &str = "coracle.dev/host-names";
 /// The annotation of a claim with the name that its volume has under Docker.
 pub const VOLUME_NAME: &str = "coracle.dev/volume-name";
@@ -112,7 +113,9 @@ pub struct FileOwner {
     pub group: u32,
 }
 
-/// Whether a machine's path may be passed on as a device. Anywhere else, a container could have
+/// Whether a machine's path may be passed to a container as a device.
+///
+/// Only paths in `/dev` qualify, except for `/dev/shm`. Anywhere else, a container could have
 /// created the device file itself, such as one for the machine's disk.
 pub fn is_device_path(path: &Path) -> bool {
     path.starts_with("/dev")

@@ -125,7 +125,8 @@ impl Scaled {
             json!({"op": "test", "path": "/metadata/uid", "value": self.uid.as_str()}),
             json!({"op": "test", "path": "/metadata/generation", "value": self.generation}),
             json!({"op": "add", "path": "/spec/replicas", "value": replicas}),
-            // Add the annotation even on a start, because removing an absent field would fail.
+            // A start removes the annotation, but a JSON patch fails if it removes an absent field.
+            // So add the annotation first in either case.
             json!({"op": "add", "path": note, "value": self.replicas.to_string()}),
         ];
         patch.extend((replicas > 0).then(|| json!({"op": "remove", "path": note})));

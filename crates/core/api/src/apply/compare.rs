@@ -143,8 +143,8 @@ fn maps(
     let mut out = Difference::default();
     let mut part = |name: &String, old_value: Option<&Value>, new_value: Option<&Value>| {
         let child = parts.child(name);
-        // Every level repeats this deep comparison, so use the shortcut only for declared fields,
-        // whose depth the schema limits.
+        // Skip equal values early, but only in declared fields. This deep comparison is repeated at
+        // every level, which is cheap only where the schema limits the depth.
         if child.field.is_some() && old_value == new_value {
             return;
         }
@@ -167,9 +167,11 @@ fn maps(
     out
 }
 
-/// The implied value of an absent field in a built-in type. Go's structs are never absent, and a
-/// field without `omitempty` has its zero value. So a manager that fills in `spec.replicas` changes
-/// `spec` but does not own it. An object's creator owns none of its zero values.
+/// Returns the value that an absent field of a built-in type has in Go, if any.
+///
+/// Go's structs are never absent, and a field without `omitempty` has its zero value. Comparing
+/// with these values gives Kubernetes' result: a manager that fills in `spec.replicas` does not
+/// come to own `spec`, and an object's creator owns none of its zero values.
 fn implied(field: &Field) -> Option<&'static Value> {
     match field.shape {
         _ if field.omit_zero => None,

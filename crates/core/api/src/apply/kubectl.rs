@@ -45,7 +45,8 @@ impl<'a> KubectlTakeover<'a> {
         }
     }
 
-    /// Records every field that kubectl would remove as part of the manager's previous apply.
+    /// Adds the fields that kubectl would remove to the record of the manager's previous apply. The
+    /// ordinary apply then removes them, unless the configuration still sets them.
     ///
     /// Returns the fields that only kubectl owns. The manager may change them without a conflict.
     pub(super) fn take_over(
@@ -64,8 +65,8 @@ impl<'a> KubectlTakeover<'a> {
             .fields
             .union(self.inherited(live, managed, options));
 
-        // kubectl's configuration always has its own annotation, so it never removes all
-        // annotations at once.
+        // kubectl always sends its last-applied annotation, so it never removes the map of
+        // annotations as a whole. Count that annotation as retained, to get the same result.
         let annotation =
             FieldSet::of_fields(&[&["metadata", "annotations", LAST_APPLIED_ANNOTATION]]);
         let retained = field_set(self.schema, self.spec, &self.config).union(annotation);
@@ -75,7 +76,8 @@ impl<'a> KubectlTakeover<'a> {
         let mut of_others = FieldSet::new();
         for (identity, entry) in &mut managed.entries {
             if is_kubectl(&identity.manager) {
-                // `kubectl create` owns defaults too, and those would keep half of a dropped probe.
+                // `kubectl create` also owns the defaults that the server filled in. Release those
+                // below a dropped field, or they would keep half of a dropped probe, for example.
                 entry.fields = std::mem::take(&mut entry.fields).difference_with_children(&dropped);
                 of_kubectl = of_kubectl.union(entry.fields.clone());
             } else {

@@ -202,7 +202,8 @@ impl Managed {
         set_managed_fields(object, self.encode());
     }
 
-    /// Takes the changed and the removed fields from every manager, and drops the empty entries.
+    /// Removes the fields that a write has changed or removed from the entries of all managers, and
+    /// drops the entries that are left empty.
     pub(super) fn take(&mut self, write: &Changes) {
         self.entries.retain(|_, entry| {
             let Comparison { changed, removed } = write.of(entry);
@@ -283,7 +284,8 @@ impl Managed {
             if surplus == 0 {
                 return;
             }
-            // Only entries of the same version can be merged, so the first one waits for a second.
+            // Only entries of the same version can be merged. Remember the first entry of each
+            // version, and merge it once a second one turns up.
             let Some(first) = first_of_version.get(&identity.version) else {
                 first_of_version.insert(identity.version.clone(), identity);
                 continue;

@@ -134,7 +134,8 @@ fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Valu
                 behind.next();
             }
             (here, Some((key, item))) => {
-                // With no shared items left, the current item is already placed.
+                // Move on in the live list too if its current item is the one being placed. If no
+                // shared item is left, the current one has been placed earlier.
                 let done = here.is_some_and(|(here, _)| here == key || shared.peek().is_none());
                 out.push(lay(key, item));
                 if shared.peek() == Some(key) {

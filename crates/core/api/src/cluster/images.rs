@@ -105,7 +105,8 @@ pub struct ClusterImage {
 pub struct ImageCopy {
     /// The [`ImageVersion::checksum`] of this copy.
     pub checksum: String,
-    /// Whether the Docker Engine's user put the copy there. The node never removes such an image.
+    /// Whether a user of Docker Engine put the copy there, instead of Coracle. The node never
+    /// removes such an image.
     pub is_users: bool,
 }
 

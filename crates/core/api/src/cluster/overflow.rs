@@ -10,9 +10,11 @@ use std::net::{IpAddr, Ipv4Addr};
 /// those below.
 pub const NETWORK: Ipv4Addr = Ipv4Addr::new(250, 0, 0, 0);
 pub const PREFIX: u8 = 7;
-/// The API server reserves no smaller pod CIDR than this, so a smaller one may overlap another.
+/// The longest prefix of a pod CIDR that gets overflow addresses. The API server does not reserve
+/// smaller ranges, so they may overlap those of other nodes.
 const NODE_PREFIX_MAX: u8 = 24;
-/// A node uses at most this much of its part, which is more than it can have pods.
+/// A node uses at most a /16 of its part of the overflow range. That is more addresses than it can
+/// have pods.
 const USED_PREFIX_MIN: u8 = 16;
 
 /// Whether an address is in the overflow range.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use crate::ingress::ControllerState;
 use crate::{ObjectKey, Revision};
 
-/// Follows the node's name in the type of a Service's condition.
+/// The suffix of the type of a Service's condition. The type begins with the reporting node's name.
 const SERVICE_CONDITION_SUFFIX: &str = ".coracle.dev/PortsOpen";
 /// The type of the condition in which a worker's Node reports the ports of Services.
 pub const WORKER_PORTS_CONDITION: &str = "coracle.dev/ServicePorts";

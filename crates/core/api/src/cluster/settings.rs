@@ -33,25 +33,33 @@ const KUBERNETES_NODE_GRACE: Duration = Duration::from_secs(50);
 /// Kubernetes' default toleration for a node that is unreachable or not ready.
 pub const KUBERNETES_TOLERATION: Duration = Duration::from_mins(5);
 
-/// In `status.declaredFeatures`: the node sends a heartbeat every [`FAST_HEARTBEAT_INTERVAL`], so
-/// the short defaults apply to it. Fake nodes don't, nor does a single member without a listener.
+/// The entry in `status.declaredFeatures` of a node that sends a heartbeat every
+/// [`FAST_HEARTBEAT_INTERVAL`].
+///
+/// The short default timings apply only to such a node. Fake nodes don't declare the feature, nor
+/// does a single member without a listener.
 pub const FEATURE_FAST_FAILOVER: &str = "CoracleFastFailover";
 /// The heartbeat interval of a node with [`FEATURE_FAST_FAILOVER`].
 pub const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// How long such a node may be silent before it is [suspect](crate::typed::Node::is_suspect). A
-/// wireless network often drops out for longer, so only harmless things may follow from that.
+/// How long a node with [`FEATURE_FAST_FAILOVER`] may be silent before it is
+/// [suspect](crate::typed::Node::is_suspect).
+///
+/// A wireless network often drops out for longer than this, so a suspicion may trigger only actions
+/// that do no harm if the node is still running.
 pub const NODE_SUSPICION: Duration = Duration::from_secs(2);
-/// The same for a worker, whose heartbeats pause when the member that relays them is lost.
+/// How long a worker may be silent before it is suspect. It gets more time than a full member,
+/// because its heartbeats pause when the member that relays them is lost.
 pub const WORKER_SUSPICION: Duration = Duration::from_secs(8);
-/// The default grace period of such a node. It outlasts a network outage of three seconds and the
-/// reconnection after it.
+/// The default grace period of a node with [`FEATURE_FAST_FAILOVER`]. It outlasts a network outage
+/// of three seconds and the reconnection after it.
 pub const FAST_NODE_GRACE: Duration = Duration::from_secs(8);
-/// The same for a worker, which needs six seconds to notice that the member that relays its
-/// heartbeats is lost.
+/// The default grace period of a worker. It is longer, because a worker needs six seconds to notice
+/// that the member that relays its heartbeats is lost.
 pub const FAST_WORKER_GRACE: Duration = Duration::from_secs(12);
-/// How long pods stay on such a node by default, once it is unreachable.
+/// How long pods stay by default on a node with [`FEATURE_FAST_FAILOVER`], once it is unreachable.
 pub const FAST_TOLERATION: Duration = Duration::from_secs(2);
-/// The same for a pod that has a stand-in. No client waits for its eviction.
+/// How long a pod with a stand-in stays by default on an unreachable node. It can stay longer than
+/// other pods, because no client waits for its eviction.
 pub const STAND_IN_TOLERATION: Duration = Duration::from_secs(30);
 
 /// A level of Kubernetes' Pod Security Standards, ordered from least to most restrictive.

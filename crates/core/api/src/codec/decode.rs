@@ -133,8 +133,8 @@ pub struct InvalidField {
     pub expected: Shape,
 }
 
-/// Finds the field for which [`decode_value`] fails. Kubernetes' messages name none for a quantity,
-/// a time or base64.
+/// Finds the field for which [`decode_value`] fails. Kubernetes' messages do not name the field if
+/// it holds an invalid quantity, time or base64 string.
 pub fn find_invalid_field(schema: &Schema, id: TypeId, value: &Value) -> Option<InvalidField> {
     // `Strictness::Ignore` would not track the path.
     let mut context = Context::new(schema, Strictness::Warn);

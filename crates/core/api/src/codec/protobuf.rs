@@ -346,7 +346,8 @@ fn object_or(
     while let Some((number, payload)) = reader.next()? {
         found = match (number, &payload) {
             (1, Payload::Varint(allows)) => Value::Bool(*allows != 0),
-            // Validation rejects any list here, so its items do not matter.
+            // Validation rejects a list in place of this schema whatever it contains, so its items
+            // need not be decoded.
             (2, _) if !name.starts_with("additional") => Value::Array(Vec::new()),
             (1 | 2, _) => Value::Object(object(schema, id, payload.message(name)?, depth + 1)?),
             _ => continue,

@@ -254,6 +254,8 @@ fn parts(mut text: &str) -> impl Iterator<Item = &str> {
             let is_marker = line
                 .strip_prefix("---")
                 .is_some_and(|rest| rest.chars().next().is_none_or(is_blank));
+            // Don't split at a marker that begins this part, or that follows a directive such as
+            // `%YAML`, which belongs to the document after it.
             if is_marker && length > 0 && !has_directive {
                 break;
             }

@@ -1,7 +1,7 @@
 //! Incidents: the Events that record a pod's crashes, evictions and failovers for a day.
 //!
-//! A pod's status holds only its last exit, and goes with the pod. An incident is therefore about
-//! the pod's workload, and names the pod in `related`.
+//! A pod's status holds only its last exit, and disappears with the pod. So that an incident
+//! outlasts the pod, its subject is the pod's workload, and it names the pod in `related`.
 
 use std::time::Duration;
 

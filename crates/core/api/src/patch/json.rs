@@ -127,7 +127,8 @@ impl WorkLimit {
                 let to = moved.path.as_str();
                 self.shift(value, from)?;
                 self.shift(value, to)?;
-                // A value that moves no deeper than before still fits.
+                // A value that moves no deeper than it was cannot exceed the depth limit, so it
+                // need not be measured.
                 if levels(to) <= levels(from) {
                     Some(())
                 } else {

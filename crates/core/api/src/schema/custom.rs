@@ -72,7 +72,8 @@ impl Builder {
         }
         object_type.additional = match &node["additionalProperties"] {
             values @ Value::Object(_) => Some(Box::new(self.field("", values))),
-            // Keep the entries even with `false`, so that validation can reject them.
+            // Keep undeclared fields even if `additionalProperties` is `false`, so that validation
+            // can reject them.
             values if preserves || values.is_boolean() => Some(Box::new(optional("", Shape::Any))),
             _ => None,
         };

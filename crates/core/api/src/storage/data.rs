@@ -16,15 +16,16 @@ use crate::resources::PERSISTENT_VOLUME_CLAIMS;
 use crate::typed::{Container, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use crate::well_known::HOSTNAME_LABEL;
 
-/// The kinds of places for data. A later one restricts a pod more than an earlier one.
+/// The kinds of places in which a pod can keep data, ordered by how much they restrict its moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// The pod has no files that its replacement would need.
     Nowhere,
-    /// A replicated claim. It fences a pod that was given up, so it never has two writers.
+    /// A replicated claim. When it fails over, it cuts off the old pod's writes, so it never has
+    /// two writers.
     Replicated,
-    /// A place that several machines reach and that nothing fences, such as a NAS. A pod that only
-    /// seems lost would go on writing there beside its replacement.
+    /// A place that several machines reach, such as a NAS. Nothing cuts off the old pod there, so a
+    /// pod that only seems lost would go on writing beside its replacement.
     Shared,
     /// The disk of one machine: a local claim, a `hostPath`, or a PersistentVolume that is a path.
     /// A replacement on another machine would not start, or would start without the files.
@@ -100,9 +101,11 @@ impl PodData {
         volumes.any(|volume| volume.is_written && volume.place != Place::Replicated)
     }
 
-    /// Whether the pod must exit in good order before its node stops. That is so if it writes data,
-    /// or has a replicated volume open, which stops with the node. An ephemeral volume counts,
-    /// because the same pod finds it again when the node returns.
+    /// Whether the pod must exit in good order before its node stops.
+    ///
+    /// That is so if it writes data, or has a replicated volume open, because such a volume stops
+    /// with the node. An ephemeral volume counts, because the same pod finds it again when the node
+    /// returns.
     pub fn needs_orderly_exit(&self) -> bool {
         let mut volumes = self.volumes.iter();
         volumes.any(|volume| volume.is_written || volume.place == Place::Replicated)
@@ -116,8 +119,11 @@ fn is_mounted_for_writing(pod: Pod<'_>, volume: Volume<'_>) -> bool {
         && mounts.any(|mount| mount.name() == volume.name() && !mount.read_only())
 }
 
-/// A path counts if the pod writes to it or is pinned for it. Any other, such as `/etc/localtime`,
-/// is expected on every machine. A written path may be a NAS, but nothing in the pod says so.
+/// Returns a `hostPath` volume if it counts as the pod's data.
+///
+/// It counts if the pod writes to it, or if the pod selects its node by host name. Any other path,
+/// such as `/etc/localtime`, is expected on every machine. A written path may really be a NAS, but
+/// nothing in the pod says so, so it counts as being on one machine.
 fn host_path(pod: Pod<'_>, volume: Volume<'_>) -> Option<DataVolume> {
     let source = volume.host_path().present()?;
     let is_written = source.r#type() != Some("Socket") && is_mounted_for_writing(pod, volume);
@@ -145,7 +151,8 @@ fn claim(
         None => Place::Machine,
     };
     let is_written = is_mounted_for_writing(pod, volume);
-    // A reader of a shared place needs no fence, and finds the same files on every machine.
+    // A shared place does not restrict a pod that only reads it: the pod cannot become a second
+    // writer, and finds the same files on every machine.
     if place == Place::Shared && !is_written {
         return None;
     }

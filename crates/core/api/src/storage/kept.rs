@@ -22,13 +22,13 @@ pub struct KeptFiles {
     pub volume: String,
     /// `NAMESPACE/NAME` of the claim; empty if the volume had none.
     pub claim: String,
-    /// What it takes to create the claim again.
+    /// The properties that are needed to create the claim again.
     pub spec: KeptSpec,
     /// Why the claim no longer has these files.
     pub reason: KeptReason,
     /// Whether a move or a conversion has given the claim a copy of these very files.
     pub was_moved: bool,
-    /// When that happened by the node's clock, in RFC 3339 format.
+    /// When the claim lost these files, by the node's clock, in RFC 3339 format.
     pub since: String,
     /// Set if the files are one copy of a replicated volume.
     pub copy: Option<KeptCopy>,
@@ -95,7 +95,8 @@ pub struct KeptSpec {
 }
 
 impl KeptSpec {
-    /// Reads all but `is_database`, which only the claim knows.
+    /// Reads the properties from a volume. `is_database` is not set, because only the claim records
+    /// it.
     pub fn of(volume: PersistentVolume<'_>) -> Self {
         let class = if volume.was_converted() {
             REPLICATED_CLASS
@@ -126,13 +127,14 @@ impl KeptSpec {
     }
 }
 
-/// What decides whether a kept copy has every synced write.
+/// The Raft state of a kept copy of a replicated volume, which decides whether the copy has every
+/// synced write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct KeptCopy {
     /// The nodes of the voting copies, as far as this one knew.
     pub voters: Vec<String>,
-    /// The end of its log; `None` if the log is damaged.
+    /// The end of the copy's log, or `None` if the log is damaged.
     pub position: Option<CopyPosition>,
 }
 

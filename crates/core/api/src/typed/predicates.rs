@@ -102,9 +102,11 @@ impl<'a> Node<'a> {
         self.ready().reason() == crate::well_known::NODE_STOPPING
     }
 
-    /// Whether the node belongs to a member that has missed a few heartbeats. The node lifecycle
-    /// controller then taints it as unreachable, while it still counts as ready. It stays suspect
-    /// when it is lost, and until the taint has gone after its return.
+    /// Whether the node belongs to a member that has missed a few heartbeats.
+    ///
+    /// The node lifecycle controller then taints the node as unreachable, although it still counts
+    /// as ready. The node remains suspect if it goes on to be lost. After it returns, it is suspect
+    /// until the taint has been removed.
     pub fn is_suspect(self) -> bool {
         let mut taints = self.spec().taints();
         taints.any(|taint| taint.key == UNREACHABLE)
@@ -112,8 +114,10 @@ impl<'a> Node<'a> {
     }
 
     /// Whether the node is about to take pods again, but still has the taint of its last outage,
-    /// stop or cordon. The node lifecycle controller removes that within moments. This also holds
-    /// for a node that is only suspect, whose fate is decided within seconds.
+    /// stop or cordon.
+    ///
+    /// The node lifecycle controller removes such a taint within moments. A node that is only
+    /// suspect counts too, because within seconds it either responds again or is declared lost.
     pub fn has_outdated_taint(self) -> bool {
         let takes_pods = self.is_ready() && !self.is_stopping();
         let is_outdated = |key: &str| match key {

@@ -66,8 +66,8 @@ pub const FUEL: &str = "coracle.dev/fuel";
 /// The resource that limits a container's instructions per second.
 pub const FUEL_PER_SECOND: &str = "coracle.dev/fuel-per-second";
 
-/// Escapes a word of a container's command or the value of a variable, in which a node would expand
-/// `$(NAME)` and `$$`.
+/// Escapes a word of a container's command or the value of a variable, so that it arrives
+/// unchanged. A node would otherwise expand `$(NAME)` and `$$` in it.
 pub fn escape_references(text: &str) -> String {
     text.replace('$', "$$")
 }
@@ -171,8 +171,9 @@ pub(crate) fn peak(spec: PodSpec<'_>, of: impl Fn(Container<'_>) -> Amounts) -> 
             combine(&mut running, own, Quantity::plus);
             continue;
         }
-        // Only add the sidecars' share of this container's own resources. The final sum covers the
-        // rest, and a pass over all of them per container would be quadratic.
+        // Add the running sidecars' amounts only for the resources that this init container names.
+        // For any other resource, the final sum is at least as high, and visiting all resources for
+        // each container would take quadratic time.
         for (name, amount) in &mut own {
             *amount = amount.plus(running.get(name).copied().unwrap_or_default());
         }

@@ -1,8 +1,8 @@
 //! How long pods have to exit when their node stops.
 //!
 //! The node enforces these times. Whoever waits for a stop, such as another member, `coracle down`
-//! or a service manager, derives its patience from them, so that it never gives up on a pod that
-//! is still saving.
+//! or a service manager, derives its timeout from them, so that it never gives up on a pod that is
+//! still saving.
 
 use std::time::Duration;
 
@@ -16,15 +16,18 @@ pub const SHUTDOWN_GRACE_MAX: Duration = Duration::from_mins(30);
 /// job, and many programs ignore the signal and use all the time that they get.
 pub const GRACE_WITHOUT_DATA_MAX: Duration = Duration::from_secs(10);
 
-/// How long a node holds back a service for pods on other nodes, unless the request is repeated.
-/// The member that stops the cluster may itself be killed.
+/// How long a stopping node keeps a Compose service running for pods on other nodes that depend on
+/// it.
+///
+/// The hold expires unless the request is repeated, because the member that stops the cluster may
+/// itself be killed before it releases the service.
 pub const HOLD_TIME: Duration = Duration::from_secs(30);
 
 /// The most time that a node spends on the remaining pods.
 pub const REMAINING_PODS_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The most time that a member's whole stop takes. The limits of its other steps add up to less
-/// than the five minutes that this adds.
+/// The most time that a member's whole stop takes. Besides the time for pods with data, it allows
+/// five minutes, which is more than the limits of all other steps add up to.
 pub const STOP_TIME_MAX: Duration = SHUTDOWN_GRACE_MAX.saturating_add(Duration::from_mins(5));
 
 /// Returns how long a pod with data has to exit when its node stops or leaves the cluster.

@@ -292,6 +292,7 @@ impl Attributes {
         from: &Resource,
         to: &Resource,
     ) -> Result<Cow<'v, Value>, Status> {
+        // A body of another kind, such as a Scale, is the same in every version of the resource.
         if self.other_kind.is_some() || value.is_null() || from.gvk == to.gvk {
             return Ok(value);
         }

@@ -115,7 +115,8 @@ pub(crate) struct Matcher {
     /// `None` covers every resource.
     rules: Option<Vec<Rule>>,
     excluded: Vec<Rule>,
-    /// `matchPolicy: Equivalent`.
+    /// Whether the `matchPolicy` is `Equivalent`, so that a rule also matches requests for other
+    /// versions of its resource.
     equivalent: bool,
     namespaces: LabelSelector,
     objects: LabelSelector,
@@ -212,8 +213,11 @@ impl Matcher {
         Ok(matched.filter(|_| is_selected))
     }
 
-    /// Returns the version in which the rules cover a request. If `name` is `None`, rules that list
-    /// names count for inclusion but not for exclusion.
+    /// Returns the version of the resource in which the rules cover a request, or `None` if they
+    /// don't.
+    ///
+    /// `name` is `None` if the object's name is not known yet. The result then errs toward a match:
+    /// a rule that lists names counts as including the object, but not as excluding it.
     fn version<'a>(
         &self,
         target: Target<'a>,

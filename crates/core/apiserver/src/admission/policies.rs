@@ -45,9 +45,11 @@ struct Policy {
     matcher: Matcher,
     /// `spec.paramKind`, or null.
     param_kind: Value,
-    /// `failurePolicy: Ignore`.
+    /// Whether the policy has `failurePolicy: Ignore`, so that an error in it does not reject the
+    /// request.
     ignores_failures: bool,
-    /// `reinvocationPolicy: IfNeeded`.
+    /// Whether the policy has `reinvocationPolicy: IfNeeded`, so that it runs again after a later
+    /// mutation.
     is_reinvocable: bool,
     conditions: Conditions,
     variables: Vec<Variable>,

@@ -45,9 +45,11 @@ struct Webhook {
     timeout: Duration,
     /// The version of AdmissionReview.
     version: &'static str,
-    /// `failurePolicy: Ignore`.
+    /// Whether the webhook has `failurePolicy: Ignore`, so that a failed call does not reject the
+    /// request.
     ignores_failures: bool,
-    /// `reinvocationPolicy: IfNeeded`.
+    /// Whether the webhook has `reinvocationPolicy: IfNeeded`, so that it is called again after a
+    /// later mutation.
     is_reinvocable: bool,
 }
 
@@ -200,8 +202,11 @@ impl Webhook {
         }
     }
 
-    /// Whether a failure of this webhook is ignored. A node can always update its Node, because the
-    /// webhook's pod needs a ready node to come back up.
+    /// Returns whether a failure of this webhook is ignored.
+    ///
+    /// A failure is always ignored when a node writes its Node, whatever the failure policy says.
+    /// The webhook's pod needs a ready node to come back up, so the two would otherwise wait for
+    /// each other.
     fn fails_open(&self, context: &Context<'_>) -> bool {
         self.ignores_failures
             || (context.is_core("nodes") && node::name_of(&context.request.user).is_some())

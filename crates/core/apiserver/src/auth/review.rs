@@ -93,7 +93,8 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
             let namespace = (kind == "LocalSubjectAccessReview").then_some(path.namespace.as_str());
             let causes = validate_spec(&value["spec"], own, namespace);
             if !causes.is_empty() {
-                // Kubernetes names no kind here.
+                // Kubernetes' error for an invalid review has an empty kind and name, so this one
+                // does too.
                 return Err(Status::invalid("authorization.k8s.io", "", "", causes));
             }
             if own {

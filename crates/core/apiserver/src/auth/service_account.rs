@@ -28,8 +28,8 @@ const SECRET_CLAIM: &str = "kubernetes.io/serviceaccount/";
 /// The prefix of ServiceAccount user names.
 const USER_PREFIX: &str = "system:serviceaccount:";
 
-/// An object, other than its ServiceAccount, that a token is bound to, with the name of its kind in
-/// the claims.
+/// An object that a token is bound to besides its ServiceAccount, such as a pod. The string is the
+/// name under which the claims list it.
 pub(crate) type Bound<'a> = (&'static str, &'a Object);
 
 /// The reason why a correctly signed token is not accepted.

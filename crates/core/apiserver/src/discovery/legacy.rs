@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::options::ServerOptions;
 
-/// `/api`.
+/// Builds the response to `/api`, which lists the versions of the core group.
 pub(super) fn versions(options: &ServerOptions) -> Value {
     json!({
         "kind": "APIVersions",
@@ -14,7 +14,7 @@ pub(super) fn versions(options: &ServerOptions) -> Value {
     })
 }
 
-/// `/apis`.
+/// Builds the response to `/apis`, which lists every group except the core group.
 pub(super) fn groups(registry: &Registry) -> Value {
     let names = registry
         .groups()
@@ -24,7 +24,7 @@ pub(super) fn groups(registry: &Registry) -> Value {
     json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups })
 }
 
-/// `/apis/<group>`.
+/// Builds the response to `/apis/<group>`, or returns `None` if there is no such group.
 pub(super) fn group(registry: &Registry, name: &str) -> Option<Value> {
     if name.is_empty() || registry.versions_of(name).is_empty() {
         return None;
@@ -44,7 +44,8 @@ fn group_of(registry: &Registry, name: &str) -> Value {
     json!({ "name": name, "preferredVersion": versions[0], "versions": versions })
 }
 
-/// `/api/v1` and `/apis/<group>/<version>`.
+/// Builds the list of resources at `/api/v1` or `/apis/<group>/<version>`. Returns `None` if that
+/// version is not served.
 pub(super) fn resources(registry: &Registry, group: &str, version: &str) -> Option<Value> {
     let group_version = registry
         .versions_of(group)

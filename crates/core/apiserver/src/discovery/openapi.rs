@@ -127,8 +127,8 @@ impl Documents {
         let mut hashes = all
             .map(|one| (openapi::document_path(one), self.hash(registry, one)))
             .collect_map();
-        // An aggregated API server's entry replaces the local one. Without a hash, the path is not
-        // listed at all.
+        // An aggregated API server's entry replaces the local one for the same path. If that server
+        // has no document, and therefore no hash, the path is not listed at all.
         for (path, hash) in aggregated {
             hashes.remove(&path);
             hashes.extend(hash.map(|hash| (path, hash)));

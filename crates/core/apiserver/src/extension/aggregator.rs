@@ -132,8 +132,8 @@ pub(crate) fn proxy_target(view: &View, request: &Request) -> Result<Option<Tunn
         "",
         &format!("{version}.{group}"),
     ));
-    // The name alone is ambiguous: a version with a dot in the path could select another group's
-    // APIService.
+    // An APIService is named `<version>.<group>`, so a version with a dot in the path could select
+    // the APIService of another group. Compare the group too.
     let Some(service) = service.filter(|service| service.group == group) else {
         return Ok(None);
     };

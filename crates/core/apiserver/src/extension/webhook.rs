@@ -26,8 +26,8 @@ const RESPONSES_BYTES_MAX: usize = 128 << 20;
 const REVIEWS_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of calls in flight for one request.
 const CALLS_AT_ONCE_MAX: usize = 64;
-/// The maximum number of calls in one run of a request. Each round repeats the work of all earlier
-/// rounds.
+/// The maximum number of calls in one run of a request. The verb starts over after each round of
+/// replies, so its work grows with the square of the number of rounds.
 const CALLS_MAX: usize = 256;
 /// The maximum number of characters of a failed response's body that an error quotes.
 const SHOWN_MAX: usize = 512;

@@ -15,8 +15,8 @@ use crate::context::{Routed, Run};
 use crate::error;
 use crate::verb::delete_collection::delete_one;
 
-/// The maximum number of deletions in one round. They fill one log entry without delaying other
-/// requests on the same thread.
+/// The maximum number of deletions in one round. This many fill one log entry, and planning them
+/// does not delay other requests on the same thread.
 const ROUND_MAX: usize = 512;
 
 /// An object that is to be deleted.
@@ -60,8 +60,8 @@ impl Collection {
         {
             let outcome = delete_one(&mut self.routed.context(run), &deletion.key);
             if run.calls.is_waiting() && transactions.is_empty() {
-                // Replies are matched by position, so this object must be first when the run
-                // resumes.
+                // Admission is waiting for a webhook. Its replies are matched to calls by position,
+                // so this object must be the first one when the run resumes.
                 self.left.push_front(deletion);
                 return outcome.map(|_| transactions);
             }

@@ -6,8 +6,10 @@ use coracle_api::ObjectKey;
 use coracle_base::Instant;
 use coracle_store::Refused;
 
-/// How long a write keeps retrying while other writes to the same object win. The limit is a
-/// duration because one concurrent writer wins each round, so no small retry count would be enough.
+/// How long a write keeps retrying while it loses to other writes of the same object.
+///
+/// Only one of the concurrent writers wins each round, so a write may need as many attempts as it
+/// has rivals. The limit is therefore a duration instead of a count.
 const RACE_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of retries after other conflicts. Such a conflict does not prove that another
 /// writer has made progress.

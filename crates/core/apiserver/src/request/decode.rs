@@ -253,7 +253,8 @@ pub(crate) fn check_kind(registry: &Registry, meta: &TypeMeta, gvk: &Gvk) -> Res
     if kind == gvk.kind && stated == expected {
         return Ok(());
     }
-    // The body is rejected. The rest only picks the message that Kubernetes would give.
+    // From here on, the body is rejected in any case. The remaining code only picks the message
+    // that Kubernetes would give.
     let parsed = GroupVersion::parse(&stated);
     let version = parsed.as_ref().map_or(stated.as_str(), |gv| &gv.version);
     let known = parsed

@@ -2,7 +2,8 @@
 //!
 //! Source: `RequestInfo` of `k8s.io/apiserver`.
 
-/// The subresources of a Namespace. In a path, they take the position of a namespaced resource.
+/// The subresources of a Namespace. They need a list because `/namespaces/shop/status` has the same
+/// form as `/namespaces/shop/pods`, which names a resource inside the namespace.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
 
 /// The target of a path.

@@ -153,8 +153,10 @@ fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(
     Ok(())
 }
 
-/// Returns preconditions that the pod's claims do not change before the binding is applied. Only a
-/// bound pod protects a claim from deletion.
+/// Returns preconditions that the pod's claims do not change before the binding is applied.
+///
+/// A claim is protected from deletion only by pods that are bound to a node, so it could otherwise
+/// be deleted between this check and the binding.
 fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> {
     let unchanged = |key: ObjectKey| match view.object(&key) {
         Some(claim) if claim.is_terminating() => {
@@ -162,7 +164,8 @@ fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> 
             Err(Status::conflict(&BINDINGS, &pod.key().name, message))
         }
         Some(claim) => Ok(Precondition::At(key, claim.revision())),
-        // As in Kubernetes, the pod then waits on its node for the claim.
+        // A missing claim does not prevent the binding. As in Kubernetes, the pod then waits for
+        // the claim on its node.
         None => Ok(Precondition::Absent(key)),
     };
     storage::claims_of(pod).map(unchanged).collect()

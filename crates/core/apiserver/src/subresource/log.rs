@@ -171,6 +171,8 @@ fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(),
     };
     let has_terminated_before = !status["lastState"]["terminated"].is_null();
     if options.previous || options.instance.is_some() {
+        // `previous` needs an instance from before a restart. Coracle's `instance` can also select
+        // the current one, once that has terminated.
         let has_previous_log = has_terminated_before
             || (options.instance.is_some() && !status["state"]["terminated"].is_null());
         return if has_previous_log {

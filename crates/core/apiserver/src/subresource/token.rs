@@ -32,8 +32,8 @@ const KIND: &str = "TokenRequest";
 const SECONDS_DEFAULT: i64 = 3600;
 const SECONDS_MIN: i64 = 600;
 const SECONDS_MAX: i64 = 1 << 32;
-/// The lifetime that kubelets request, and the lifetime that it is extended to. A client that never
-/// reloads its token keeps working for a year.
+/// The lifetime that kubelets request for a pod's token, and the lifetime that such a token really
+/// gets, in seconds. The extension lets a client that never reloads its token work for a year.
 const SECONDS_EXTENDED: (i64, i64) = (3607, 365 * 24 * 60 * 60);
 
 /// Responds with the TokenRequest, whose status holds a signed token.

@@ -14,7 +14,7 @@ use crate::{admission, error};
 /// The kubelet's default port. Many clients use it without looking at the Node.
 const KUBELET_PORT: &str = "10250";
 
-/// `pods/portforward`.
+/// Handles `pods/portforward` by returning a tunnel to the pod's node.
 pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = admission::connect(context)?;
     let pod = existing(context)?;
@@ -27,7 +27,8 @@ pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
     Ok(Step::Tunnel(TunnelSpec::PortForward { node, pod, ports }))
 }
 
-/// `pods/proxy` and `services/proxy`; the name may be `[scheme:]name[:port]`.
+/// Handles `pods/proxy` and `services/proxy`. The name in the path has the form
+/// `[scheme:]name[:port]`.
 pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
     let resource = context.resource.group_resource.resource.to_string();
     if text(&admission::connect(context)?, "path") != context.path.rest {
@@ -99,7 +100,7 @@ fn split_name(given: &str) -> Option<(bool, &str, Option<&str>)> {
     (!name.is_empty()).then_some((https, name, (!port.is_empty()).then_some(port)))
 }
 
-/// `pods/exec` and `pods/attach`.
+/// Handles `pods/exec` and `pods/attach` by returning a tunnel to the container.
 pub(super) fn session(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = admission::connect(context)?;
     let object = existing(context)?;

@@ -31,8 +31,8 @@ pub(crate) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     propose(context, value, &options, managed_fields::Change::Update)
 }
 
-/// The body's namespace must be the path's, or absent. The server drops the namespace of a
-/// cluster-scoped object.
+/// Checks that the body's namespace is absent or equals that of the path. A cluster-scoped object
+/// always passes, because the server drops its namespace.
 pub(crate) fn check_namespace(context: &Context<'_>, value: &Value) -> Result<(), Status> {
     let stated = value["metadata"]["namespace"].as_str().unwrap_or_default();
     if !context.resource.namespaced || stated.is_empty() || stated == context.path.namespace {
@@ -43,7 +43,7 @@ pub(crate) fn check_namespace(context: &Context<'_>, value: &Value) -> Result<()
     ))
 }
 
-/// The body's name must be the path's.
+/// Checks that the body's name equals the name in the path.
 pub(crate) fn check_name(context: &Context<'_>, value: &Value) -> Result<(), Status> {
     let name = value["metadata"]["name"].as_str().unwrap_or_default();
     let url = &context.path.name;
@@ -87,7 +87,8 @@ pub(crate) fn propose(
     change: managed_fields::Change,
 ) -> Result<Step, Status> {
     crate::limits::admit(context, &value, None)?;
-    // Validating a whole manifest dry-runs objects before their namespace exists.
+    // A whole manifest is validated by a dry run before anything is written, so the namespace that
+    // it creates does not exist yet. Such a request asks to skip the namespace check.
     let assumes_namespace = options.dry_run
         && context
             .request
@@ -98,8 +99,8 @@ pub(crate) fn propose(
     } else {
         check_namespace_exists(context, &value)?
     };
-    // Read this now, because `fill_metadata` removes the field. It is reported only after
-    // validation.
+    // A new object must not state a `resourceVersion`. Look for one now, because `fill_metadata`
+    // removes the field, but report it only after validation.
     let stated_version = specifies_version(&value);
     let mut generated_name = fill_metadata(context, &mut value);
     change.default(context.strategy, &mut value);

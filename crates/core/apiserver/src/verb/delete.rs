@@ -150,7 +150,8 @@ fn check_preconditions(
     object: &Object,
     options: &DeleteOptions,
 ) -> Result<(), Status> {
-    // These messages name the kind, whereas others name the plural.
+    // In Kubernetes, the messages about failed preconditions name the kind, although other
+    // conflicts name the plural resource.
     let kind = GroupResource {
         group: context.resource.gvk.group_version.group.clone(),
         resource: context.resource.gvk.kind.clone(),

@@ -139,7 +139,7 @@ fn view_of(
         return Ok(None);
     };
     if revision > context.view.revision() {
-        // Only a forged token gets here.
+        // The server never issues a token for a future revision, so this one is forged.
         return Err(error::too_large(revision.0, context.view.revision().0).into());
     }
     match context.view.at(revision) {
@@ -176,6 +176,8 @@ fn candidates<'a>(
     let inside = |object: &Arc<Object>| {
         namespace.is_none_or(|namespace| &*object.key().namespace == namespace)
     };
+    // A name identifies a single object only if the namespace is known too, or if the resource has
+    // no namespaces.
     if let Some(name) = options.fields.exact("metadata.name")
         && (namespace.is_some() || !context.resource.namespaced)
     {

@@ -98,9 +98,11 @@ pub(crate) fn propose_from(
     causes.extend(strategy.validate(&value, Some(&before), subresource));
     if !causes.is_empty() && context.custom.is_none() {
         // Ignore errors that the stored object already has, so that an object stored under older
-        // rules can still be updated and deleted. Custom resources ratchet by their schema instead.
+        // rules can still be updated and deleted. Custom resources don't need this, because their
+        // schema validation already skips unchanged values.
         let stored = strategy.validate(&before, Some(&before), subresource);
-        // If the list of causes was truncated, the old ones may be hiding a new one.
+        // A list of causes that has reached its limit may be truncated, and the old errors may have
+        // crowded out a new one. In that case, none of them is ignored.
         if causes.len() < coracle_kind_rules::validation::field::CAUSES_MAX {
             causes.retain(|cause| !stored.contains(cause));
         }

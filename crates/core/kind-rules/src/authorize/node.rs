@@ -185,8 +185,8 @@ pub(crate) fn check_created_node(user: &UserInfo, name: &str) -> Result<(), Stat
     }
 }
 
-/// A Lease that a node creates is its own. The authorizer cannot check this, because the name is in
-/// the body.
+/// Checks that a node creates only its own Lease. The authorizer cannot check this, because the
+/// name is in the body.
 pub(crate) fn check_created_lease(user: &UserInfo, name: &str) -> Result<(), Status> {
     match name_of(user) {
         Some(node) if node != name => Err(Status::forbidden(
@@ -219,9 +219,10 @@ pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Res
             ));
         }
     }
-    // A controller may have failed and replaced the pod while this report was on its way. In
-    // Kubernetes only the kubelet has this rule, which suffices because it patches just the fields
-    // that it has changed. Coracle's agent sends its whole status.
+    // A node must not revive a terminal pod. A controller may have failed and replaced the pod
+    // while this report was on its way. Kubernetes leaves this rule to the kubelet, which suffices
+    // because that patches just the fields that it has changed. Coracle's agent sends its whole
+    // status, so the server has to check.
     if Pod(old).is_terminal() && Pod(new).status().phase() != Pod(old).status().phase() {
         let reason = format!("node {node:?} cannot change a terminal phase");
         return Err(Status::conflict(&PODS, name, reason));

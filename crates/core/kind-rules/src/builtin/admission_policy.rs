@@ -233,8 +233,9 @@ impl Strategy for PolicyStrategy {
         object: &mut Value,
         old: &Value,
     ) -> Result<(), Status> {
-        // The type check runs here, as part of the status controller's request, because the
-        // controller itself runs on the control loop's thread.
+        // Type checking is too slow for the status controller, which runs on the control loop's
+        // thread. The controller only sets `observedGeneration`, and the check runs here, as part
+        // of that request.
         let observes = |policy: &Value| {
             policy["status"]["observedGeneration"] == old["metadata"]["generation"]
         };

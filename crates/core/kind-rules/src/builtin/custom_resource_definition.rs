@@ -316,8 +316,9 @@ fn is_established(object: &Value) -> bool {
         .is_true()
 }
 
-/// Rejects an update that breaks the CA bundle of a working CRD. Any other CRD may have a
-/// placeholder as its bundle.
+/// Rejects an update that breaks the CA bundle of a working CRD. A CRD that does not work yet may
+/// have an invalid bundle, because many manifests hold a placeholder that an injector replaces
+/// later.
 fn check_ca_bundle(object: &Value, old: &Value, causes: &mut Causes) {
     if let Err(error) = Crd::check_ca_bundle(object)
         && is_established(old)

@@ -105,7 +105,8 @@ impl Strategy for IngressStrategy {
         check_spec(spec, &path, causes);
         let annotation = &object["metadata"]["annotations"][CLASS_ANNOTATION];
         let class = &spec["ingressClassName"];
-        // As in Kubernetes, the two only have to agree on creation.
+        // As in Kubernetes, the class annotation and `spec.ingressClassName` have to agree only on
+        // creation.
         if old.is_none() && annotation.is_string() && class.is_string() && annotation != class {
             let at = FieldPath::new("annotations").child(CLASS_ANNOTATION);
             causes.invalid(

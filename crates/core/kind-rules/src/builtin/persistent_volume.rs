@@ -190,8 +190,10 @@ impl Strategy for VolumeStrategy {
         Ok(())
     }
 
-    /// `Retain` promises that the files outlive the volume, but nodes delete the copies of a
-    /// replicated one with it. Nothing could read them without its placement.
+    /// Refuses to delete a replicated volume whose reclaim policy is `Retain`.
+    ///
+    /// That policy promises that the files outlive the volume. But nodes delete the copies of a
+    /// replicated volume together with it, because nothing could read them without its placement.
     fn validate_delete(&self, _: &mut StrategyContext<'_>, object: &Value) -> Result<(), Status> {
         let volume = PersistentVolume(object);
         let is_retained = volume.spec().persistent_volume_reclaim_policy() == "Retain";

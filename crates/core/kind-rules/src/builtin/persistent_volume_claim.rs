@@ -138,7 +138,8 @@ fn warn_about_many_nodes(context: &mut StrategyContext<'_>, claim: &Value) {
         text(&class, "provisioner"),
         LOCAL_DRIVER | REPLICATED_DRIVER
     );
-    // A volume that the claim names may be a network file system, whatever its class.
+    // Don't warn if the claim names its volume. That volume may be a network file system, whatever
+    // the claim's class is.
     if !is_built_in || PersistentVolumeClaim(claim).volume_key().is_some() {
         return;
     }

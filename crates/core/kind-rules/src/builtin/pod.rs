@@ -144,8 +144,8 @@ impl Strategy for PodStrategy {
         let annotations = &object["metadata"]["annotations"];
         let at = || FieldPath::new("metadata").child("annotations");
         if let Some(old) = old {
-            // Permission to label a pod or write its status must not be enough to give it access to
-            // a Secret or to more hosts.
+            // These annotations grant or deny access, so they are immutable. Otherwise, permission
+            // to label a pod or write its status would be enough to give it a Secret or more hosts.
             for name in coracle_api::annotations::immutable() {
                 if annotations[name] != old["metadata"]["annotations"][name] {
                     causes.forbidden(

@@ -109,8 +109,8 @@ impl Strategy for RoleBindingStrategy {
         for (index, subject) in items(object, "subjects").iter().enumerate() {
             self.check_subject(subject, &FieldPath::new("subjects").index(index), causes);
         }
-        // Otherwise anyone who may update a binding could give all of its subjects a different
-        // role.
+        // `roleRef` is immutable. Otherwise, anyone who may update a binding could give all of its
+        // subjects a different role.
         if let Some(old) = old
             && object["roleRef"] != old["roleRef"]
         {

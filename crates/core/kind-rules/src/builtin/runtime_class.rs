@@ -16,7 +16,8 @@ use crate::validation::name::dns_label;
 use crate::validation::placement::check_tolerations;
 use crate::validation::resources::check_overhead;
 
-// The second column has no description, because Kubernetes looks it up in the wrong place.
+// The columns. `Handler` has no description, because Kubernetes looks its description up in the
+// wrong place and sends none.
 const COLUMNS: &[Column] = &[
     table::NAME,
     table::column("Handler", "string", "").showing(Cell::Field("handler")),

@@ -63,8 +63,8 @@ impl Strategy for BindingStrategy {
         let at = FieldPath::new("metadata");
         check_labels(&metadata["labels"], &at.child("labels"), causes);
         check_annotations(&metadata["annotations"], &at.child("annotations"), causes);
-        // A binding's annotations are copied to the pod, and these ones must not change after the
-        // pod is created.
+        // A binding's annotations are copied to the pod, so it must not carry any of those that
+        // cannot change after the pod is created.
         for name in annotations::immutable().filter(|name| !metadata["annotations"][name].is_null())
         {
             causes.forbidden(

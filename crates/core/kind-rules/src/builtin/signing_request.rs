@@ -154,7 +154,7 @@ impl Strategy for SigningRequestStrategy {
             )
         })?;
         let signer = text(&object["spec"], "signerName");
-        // Such a certificate would bypass authorization entirely.
+        // A client certificate for `system:masters` would bypass authorization entirely.
         if is_master
             && signer == API_SERVER_CLIENT_SIGNER
             && context

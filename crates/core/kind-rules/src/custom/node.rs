@@ -261,8 +261,8 @@ impl Node {
                         return true;
                     };
                     child.fill(value, drops_nulls, added);
-                    // A null without a type is always dropped: validation would accept it, and
-                    // Kubernetes drops it on every read.
+                    // A null in a field whose schema has no type is always dropped. Validation
+                    // would accept it, and Kubernetes drops it on every read.
                     !(drops_nulls || child.kind.is_empty()) || child.nullable || !value.is_null()
                 });
             }

@@ -57,7 +57,8 @@ pub(crate) enum PathError {
 /// A compiled `ValidationRule`.
 #[derive(Debug)]
 pub(super) struct Rule {
-    /// For a stored CRD, this is only an error if another release of the server accepted it.
+    /// The compiled rule. A CRD is validated before it is stored, so this is an error only if
+    /// another release of the server accepted a rule that this one cannot compile.
     program: Result<Program, RuleError>,
     message: Option<Program>,
     is_transition: bool,
@@ -376,7 +377,8 @@ impl Evaluation<'_> {
         let old = old.filter(|old| !old.is_null());
         let inputs = [Input::Json(value), old.map_or(Input::Absent, Input::Json)];
         for rule in &node.rules {
-            // Ratcheting: skip a rule if the value is unchanged. Transition rules never ratchet.
+            // An update skips a rule if the value is unchanged, which Kubernetes calls ratcheting.
+            // A transition rule, which compares with `oldSelf`, runs even then.
             let applies = if rule.is_transition {
                 old.is_some() || rule.optional_old_self
             } else {

@@ -61,8 +61,8 @@ impl ScalePaths {
 
     /// Sets the desired replicas.
     pub fn write(&self, object: &mut Value, replicas: i64) -> Result<(), Status> {
-        // Cut off a longer path. The result is nested too deeply either way, so the server rejects
-        // it.
+        // A CRD may give a path of any length, so follow it only just beyond the depth limit. The
+        // result is nested too deeply either way, and the server rejects it.
         let field = self
             .spec
             .split('.')

@@ -353,7 +353,8 @@ impl Validator {
         self.push(cause);
     }
 
-    /// Checks `anyOf`, `oneOf`, `allOf` or `not`. Their branches do not ratchet.
+    /// Checks `anyOf`, `oneOf`, `allOf` or `not`. Within their branches, a value is validated even
+    /// if an update has not changed it.
     fn junctor(&mut self, keyword: &Keyword, nodes: &[Node], value: &Value, at: &LazyPath<'_>) {
         // Set the earlier errors aside, so that each branch is judged on its own. Only the errors
         // of the branch that came closest are reported.
@@ -419,7 +420,8 @@ impl Validator {
         else {
             return;
         };
-        // In an object, the decoder has checked the types.
+        // Only a schema's default needs this check. In a client's object, the decoder has already
+        // checked the types of the metadata.
         if self.is_plain_openapi
             && let Some(error) = metadata_type_error(metadata)
         {

@@ -458,7 +458,8 @@ fn check_mounts(container: &Value, pod: &PodContext, list: &FieldPath, causes: &
         }
         let sub = text(mount, "subPath");
         let expression = text(mount, "subPathExpr");
-        // Kubernetes omits the mount's index from the paths of these errors, hence `list`.
+        // Kubernetes omits the mount's index from the paths of these errors, so they are reported
+        // on the list.
         check_descending_path(sub, &list.child("subPath"), causes);
         if !expression.is_empty() && !sub.is_empty() {
             let detail = "subPathExpr and subPath are mutually exclusive";

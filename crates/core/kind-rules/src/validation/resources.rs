@@ -131,7 +131,8 @@ pub(crate) fn check_resource_name(name: &str, path: &FieldPath, causes: &mut Cau
 pub(crate) fn check_name(name: &str, path: &FieldPath, causes: &mut Causes) {
     check_resource_name(name, path, causes);
     if name.starts_with(pod::RUNTIME_RESOURCE_PREFIX) {
-        // The scheduler ignores these, so a misspelled one would silently mean no limit.
+        // The scheduler ignores resources under `coracle.dev/`, so a misspelled name would silently
+        // mean no limit. Accept only the known ones.
         let known = [pod::FUEL, pod::FUEL_PER_SECOND];
         if !known.contains(&name) {
             causes.not_supported(path, name, &known);

@@ -10,7 +10,8 @@ use super::{Member, Role};
 /// The connections between members that need no relay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Links {
-    /// A member that has not reported its neighbors is assumed to reach everybody.
+    /// The members that each member reaches directly, by ID. A member that has not reported its
+    /// neighbors is assumed to reach everybody.
     neighbors: BTreeMap<u64, BTreeSet<u64>>,
 }
 
@@ -20,7 +21,8 @@ impl Links {
         self.neighbors.entry(member).or_default().extend(neighbors);
     }
 
-    /// One report is enough, because a member calls back the one that it has dialed.
+    /// Returns whether two members reach each other without a relay. It is enough that one of them
+    /// reports the other, because a member calls back the one that it has dialed.
     fn are_neighbors(&self, one: &Member, other: &Member) -> bool {
         let lists = |from: &Member, to: &Member| {
             let known = self.neighbors.get(&from.id);
@@ -49,8 +51,8 @@ impl Links {
         Some(survived.count())
     }
 
-    /// Whether a majority is left without `lost` and any `more` voters. A cluster has few voters, so
-    /// this tries every choice.
+    /// Returns whether a majority remains after the loss of the `lost` members and of any `more`
+    /// further voters. A cluster has few voters, so this tries every combination.
     fn survives(&self, members: &[Member], lost: &[u64], more: usize) -> bool {
         if more == 0 {
             return self.has_majority_without(members, lost);
@@ -59,7 +61,8 @@ impl Links {
         choices.all(|next| self.survives(members, &[lost, &[next.id]].concat(), more - 1))
     }
 
-    /// Returns a sentence, with a space before it, if a missing link is why no voter can be spared.
+    /// Returns advice if there are enough voters to spare one, but two of them reach each other
+    /// only through a relay. The sentence begins with a space, so that it can follow the summary.
     pub(super) fn advice(&self, members: &[Member]) -> Option<String> {
         spare_by_count(members).filter(|spare| *spare > 0)?;
         let voters = || present(members).filter(|member| member.votes);

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::value::line;
 
-/// A backup takes time, so none is overdue before the last one is this old.
+/// Saving a backup takes time, so however short the interval is, no backup counts as overdue until
+/// the last one is this old.
 const OVERDUE_MIN: Duration = Duration::from_mins(5);
 
 /// The cluster's backup schedule, and its latest outcome.
@@ -100,10 +101,11 @@ impl Backups {
         problems
     }
 
-    /// A backup is overdue once a whole interval has been missed.
+    /// Returns whether a whole interval has passed since a backup was due.
     fn is_overdue(&self, now: Timestamp) -> bool {
         let every = Duration::from_secs(self.every_seconds);
-        // The first backup is due at once, and any other after an interval.
+        // The first backup is due at once, so it is overdue after one interval. A later one is due
+        // an interval after the last, so it is overdue after two.
         let (start, allowed) = match self.last_complete {
             Some(last) => (last, every.saturating_mul(2)),
             None => (self.since, every),

@@ -1,7 +1,8 @@
 //! The verdict on a cluster: what needs attention. The command, the route, the dashboard and the
 //! library all show this list, and none of them judges on its own.
 //!
-//! A risk is no problem, because an owner who accepts it would never see a success again.
+//! A risk, such as a claim with a single copy, does not count as a problem. An owner may accept it
+//! on purpose, and `coracle status` would then never succeed again.
 
 use std::fmt;
 use std::time::Duration;

@@ -43,27 +43,29 @@ pub struct CopyRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CopyState {
-    /// It votes, and leads the volume's Raft group.
+    /// The copy votes, and leads the volume's Raft group.
     Leader,
-    /// It votes, and counts toward the majority.
+    /// The copy votes, and counts toward the majority.
     Follower,
-    /// It is being built, and does not count toward the majority yet.
+    /// The copy is being built, and does not count toward the majority yet.
     Learner,
-    /// It follows without a vote, because the volume has fewer than three current copies.
+    /// The copy follows without a vote, because the volume has fewer than three current copies.
     Standby,
-    /// It runs, but its disk is full or hangs, or it cannot apply an entry.
+    /// The copy runs, but its disk is full or hangs, or it cannot apply an entry.
     Stalled,
-    /// Its node was shut down, or responds but does not run it: it is starting, or its disk fails.
+    /// The copy is not running. Either its node was shut down, or the node responds but is still
+    /// starting or has a failing disk.
     Stopped,
-    /// Its files are gone or damaged.
+    /// The copy's files are gone or damaged.
     Lost,
-    /// Its node does not respond.
+    /// The copy's node does not respond.
     #[default]
     Unreachable,
 }
 
 impl VolumeRecord {
-    /// Returns whether the volume's claim is in a namespace. An empty one stands for all.
+    /// Returns whether the volume's claim is in `namespace`. An empty string stands for all
+    /// namespaces.
     pub(super) fn is_in(&self, namespace: &str) -> bool {
         let own = self.claim.split_once('/').map(|(own, _)| own);
         namespace.is_empty() || own == Some(namespace)

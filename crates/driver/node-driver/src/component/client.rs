@@ -155,7 +155,8 @@ impl ComponentClient {
         Call::new(&self.target, Request::Typed(job), downcast)
     }
 
-    /// Implements `Plugin::call_borrowing`. Other pods usually have files, and would refuse it.
+    /// Implements `Plugin::call_borrowing`. It is offered only for plugins, because a pod with
+    /// files refuses such a call, and other pods usually have files.
     #[doc(hidden)]
     pub fn call_borrowing<'a, R, F>(
         &'a self,

@@ -54,8 +54,9 @@ impl ChildCompiler {
     ///
     /// # Errors
     ///
-    /// Fails if that child does not get here silently. That is the case in a test harness, under an
-    /// emulator, and if the program was started through the dynamic linker.
+    /// Fails if that child does not reach its own call of `init`, or prints anything before it
+    /// does. That happens in a test harness, under an emulator, and if the program was started
+    /// through the dynamic linker.
     pub fn init() -> io::Result<Self> {
         compile_if_child();
         // This link leads to the running version even after an upgrade has replaced its file.

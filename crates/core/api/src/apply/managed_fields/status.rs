@@ -45,8 +45,8 @@ pub fn track_status(
     let mut affected = Managed::default();
     let mut written = Vec::new();
     for (index, text) in texts.into_iter().enumerate() {
-        // This substring occurs in every entry of the subresource and in every entry that owns
-        // `f:status`. A false match only costs time.
+        // An entry is affected if it belongs to the subresource `status` or owns `f:status`, and
+        // its JSON contains this substring in both cases. A false match only costs time.
         let is_affected = std::str::from_utf8(text).ok()?.contains("status\"");
         let value = if is_affected {
             parse(text)

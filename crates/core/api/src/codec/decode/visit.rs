@@ -155,8 +155,8 @@ impl<'s> Context<'s> {
     /// The Go type of a shape.
     fn go_type(&self, shape: &Shape) -> String {
         match shape {
-            // Times have custom unmarshalers that read a string. That of `IntOrString` reads a
-            // number.
+            // In Go, times and `IntOrString` have custom unmarshalers, so an error names the type
+            // that the unmarshaler reads: a string for a time, and `int32` for `IntOrString`.
             Shape::String | Shape::Duration | Shape::Time | Shape::MicroTime => "string".into(),
             Shape::IntOrString => "int32".into(),
             Shape::Bytes => "[]uint8".into(),
@@ -364,7 +364,8 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
         match self.shape {
             Shape::Object(id) => read_object(self.context, *id, map),
             Shape::ObjectOr(id) => {
-                // Kubernetes decodes these without strict checks, and published CRDs rely on that.
+                // Kubernetes does not report unknown fields inside the schema unions, such as
+                // `JSONSchemaPropsOrBool`, and published CRDs rely on that.
                 let reports = std::mem::replace(&mut self.context.reports, false);
                 let object = read_object(self.context, *id, map);
                 self.context.reports = reports;

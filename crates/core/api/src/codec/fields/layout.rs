@@ -14,7 +14,8 @@ pub(crate) struct Parts<'a> {
 }
 
 impl Parts<'_> {
-    /// The length of the part that starts at the same address as `rest`.
+    /// If one of the known parts begins exactly where `rest` does, returns its length. The slices
+    /// are compared by address, so they must come from the same body.
     pub(super) fn length_at(&self, rest: &[u8]) -> Option<usize> {
         let parts = [self.metadata, self.managed, self.spec, self.status];
         parts
@@ -37,8 +38,9 @@ impl Layout {
     /// Checks a body's syntax and finds its parts. Returns `None` for an unusual body, which a full
     /// parser must then check.
     ///
-    /// A part that equals its counterpart in `checked` needs no second check. The result does not
-    /// depend on `checked`.
+    /// `checked` holds the parts of a body that is already known to be valid, such as the object's
+    /// previous state. A part that equals its counterpart there is not checked again. This only
+    /// saves time, and never changes the result.
     pub(crate) fn of(body: &[u8], checked: &Parts<'_>) -> Option<Self> {
         let mut layout = Self::default();
         let part = |span: &mut Range<u32>, at: usize, same: &[u8]| {

@@ -16,8 +16,8 @@ const DEPTH_MAX: usize = 100;
 const SCALAR_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of duplicate keys reported per document.
 const DUPLICATES_MAX: usize = 8;
-/// Each repair parses its document again. In total, repairs may read the input this many times, or
-/// [`REPAIR_BYTES_MIN`] bytes if that is more.
+/// Limits the work of [`repair`], because the document is parsed again after each repair. In total,
+/// the input may be read this many times, or [`REPAIR_BYTES_MIN`] bytes if that is more.
 const REPAIR_READS_MAX: usize = 16;
 const REPAIR_BYTES_MIN: usize = 1 << 20;
 
@@ -256,7 +256,8 @@ impl<'a> Reader<'a> {
                 (Event::StreamEnd, _) => return Ok(found),
                 (event, _) if !event.is_node() => {}
                 (event, at) if found.0.is_null() => found = (self.node(event, at, 1)?, at),
-                // kubectl silently drops such a document, so report it rather than lose it.
+                // kubectl silently drops a document that follows `...` without a `---`. Report it
+                // instead, so that the user does not lose an object.
                 (_, at) => return read_error(at, "a document after `...` must start with `---`"),
             }
         }

@@ -21,6 +21,8 @@ pub(super) fn admit(
     object: &Value,
     old: Option<&Value>,
 ) -> Result<(), Status> {
+    // An update is checked only if it can change the amounts, so that an object which predates a
+    // LimitRange can still be edited.
     let is_pod = context.is_core("pods") && (old.is_none() || context.path.subresource == "resize");
     let is_claim = context.is_core("persistentvolumeclaims")
         && old.is_none_or(|old| {
@@ -99,7 +101,8 @@ fn violations(item: &Value, resources: &Value) -> Vec<String> {
         }][name]
     };
     for (field, bound_word) in [("min", "minimum"), ("max", "maximum")] {
-        // The first of the two is required. The second is checked only if it is set.
+        // The container or claim must state the first of these two amounts. The second is checked
+        // only if it is set.
         let words = if field == "min" || kind == CLAIM {
             ["request", "limit"]
         } else {

@@ -30,6 +30,7 @@ pub(super) fn admit(
     let of = &context.resource.group_resource;
     let name = text(&object["metadata"], "name");
     let forbidden = |message: String| Status::forbidden(of, name, message);
+    // Changing the owners can get an object deleted, so an update needs permission to delete it.
     // The creator of an object may always give it an owner.
     if old.is_some() {
         let deletion = ResourceAttributes {
@@ -74,7 +75,8 @@ fn objection_to_blocking(context: &Context<'_>, owner: &Value) -> Option<String>
         subresource: "finalizers",
         ..Default::default()
     };
-    // Such a user may also name a kind that the server does not serve.
+    // A user who may update the finalizers of every resource may block any owner, even one of a
+    // kind that the server does not serve.
     if decide(context, everywhere).allowed {
         return None;
     }

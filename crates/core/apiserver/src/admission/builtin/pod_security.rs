@@ -191,8 +191,8 @@ fn admit_namespace(
     };
     let (policy, errors) = of(object);
     let before = old.map(of);
-    // This check comes before the early return for subresources, because they can change labels
-    // too.
+    // Only a user with a cluster-wide role may lower the level or its version. This check comes
+    // before the early return for subresources, because they can change labels too.
     if let Some((Policy { enforce, .. }, _)) = before
         && enforce.level != Level::Privileged
         && (policy.enforce.level < enforce.level || policy.enforce.version < enforce.version)

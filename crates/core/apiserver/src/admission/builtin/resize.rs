@@ -20,6 +20,7 @@ pub(super) fn admit(
 ) -> Result<(), Status> {
     let old = &old.unwrap_or(new)["spec"];
     let new = &new["spec"];
+    // A pod that is not scheduled yet has no node that the new size would have to fit.
     if context.path.subresource != "resize" || text(new, "nodeName").is_empty() || new == old {
         return Ok(());
     }

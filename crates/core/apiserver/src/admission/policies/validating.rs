@@ -70,8 +70,8 @@ impl Validation {
 
 /// A validation that evaluated to false, or an error under `failurePolicy: Fail`.
 struct Failure {
-    /// The position of the validation. `None` denies the request regardless of the binding's
-    /// actions.
+    /// The position of the validation in the policy. A failure without one denies the request
+    /// regardless of the binding's actions.
     index: Option<usize>,
     message: String,
     reason: Reason,

@@ -92,6 +92,7 @@ impl<'a> Verdict<'a> {
             .map_err(|error| ReviewError::Call(error.clone()))?;
         check(review, &reply.uid, version, phase).map_err(ReviewError::InvalidResponse)?;
         let response = &review["response"];
+        // Only a mutating webhook that has allowed the request can change the object.
         if phase == Phase::Validating || response["allowed"] != true || !has_patch(response) {
             return Ok(Self {
                 response,
@@ -181,7 +182,8 @@ fn check(review: &Value, uid: &str, version: &str, phase: Phase) -> Result<(), I
     if !response.is_object() {
         return Err(InvalidResponse::Absent);
     }
-    // v1beta1 never required the remaining checks.
+    // Version v1beta1 of the protocol never required the remaining checks, so older webhooks may
+    // not pass them.
     if version != "v1" {
         return Ok(());
     }

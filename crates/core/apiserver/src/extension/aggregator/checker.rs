@@ -67,8 +67,8 @@ impl Diagnosis {
 #[derive(Debug)]
 struct Watched {
     backend: Backend,
-    /// When the next probe is due. Earlier reconciles send no probe, because every change to any
-    /// Service triggers a reconcile.
+    /// When the next probe is due. Every change to any Service triggers a reconcile, so a reconcile
+    /// before this time must not send a probe.
     due: Instant,
     backoff: Backoff,
     failures: u32,

@@ -71,7 +71,8 @@ impl Documents {
         self.0.write().retain(|name, _| keep(name));
     }
 
-    /// The APIVersionDiscovery of an APIService. Clients skip a stale one with a warning.
+    /// Builds the `APIVersionDiscovery` of an APIService. Without a current document, the version
+    /// is marked as stale, and clients skip it with a warning.
     fn version(&self, service: &ApiService) -> Value {
         match self.of(service) {
             Some(found) => {
@@ -182,7 +183,8 @@ pub(crate) fn merged(
     if remote.is_empty() {
         return own(request);
     }
-    // A single group is extracted from the legacy format of the whole list.
+    // The response for a single group is cut out of the legacy list of all groups, so drop the
+    // `Accept` header, which could select the aggregated format.
     let accept = request.accept.clone().filter(|_| requested.is_none());
     // The headers are dropped so that `own` cannot respond with 304. The ETag is checked below,
     // against the merged body.

@@ -67,6 +67,8 @@ pub(crate) fn entries(view: &View) -> Vec<Arc<Object>> {
     let entry = |GroupVersion { group, version }: &GroupVersion| {
         let name = format!("{version}.{group}");
         let key = ObjectKey::new(API_SERVICES, "", &name);
+        // Two groups have no local APIService (see `GROUP` and the module's comment), and a stored
+        // APIService takes precedence over a derived one.
         if group == GROUP || group == METRICS_GROUP || view.object(&key).is_some() {
             return None;
         }

@@ -111,7 +111,8 @@ fn cascade(metadata: &Metadata) -> Option<&'static str> {
         .find(|name| metadata.has_finalizer(name))
 }
 
-/// Like `cascade`, but only for an object that is being deleted.
+/// Returns the finalizer with which an object waits for its dependents, or `None` if it is not
+/// being deleted.
 fn waits(metadata: &Metadata) -> Option<&'static str> {
     metadata.deletion_timestamp.and_then(|_| cascade(metadata))
 }
@@ -188,7 +189,8 @@ impl Sweep {
         if services.is_empty() {
             return None;
         }
-        // The preferred version of a kind comes last, and replaces the others.
+        // Sort by ascending priority. The preferred version of a kind then comes last, and replaces
+        // the others in the maps below.
         services.order_by_key(|service| service.version_priority);
         let mut kinds = BTreeMap::new();
         let mut lists = BTreeMap::new();
@@ -420,7 +422,7 @@ impl Sweep {
     }
 
     fn writes(&self) -> Vec<Task> {
-        // For each owner, whether an item blocks its foreground deletion.
+        // Maps each owner to whether one of its dependents blocks its foreground deletion.
         let mut owners: BTreeMap<&Uid, bool> = BTreeMap::new();
         for owner in self
             .items
@@ -468,6 +470,8 @@ impl Sweep {
             }
         }
         let has_lost = retained.len() < references.len();
+        // An item that has lost its last owner is garbage, unless one of its owners was deleted
+        // with the policy to orphan it. Such an item only loses the reference.
         if !is_deleted
             && (self.terminating.contains_key(&item.namespace)
                 || has_lost && retained.is_empty() && !is_orphan)
@@ -484,7 +488,8 @@ impl Sweep {
         let uid = item.metadata.uid.as_ref()?;
         let is_held = match finalizer {
             ORPHAN => owners.contains_key(uid) || self.view.owned_by(uid).next().is_some(),
-            // The garbage collector completes the foreground deletion of a stored object.
+            // A stored object may have stored dependents too, so its foreground deletion is left to
+            // the garbage collector.
             _ => owners.get(uid) == Some(&true) || self.view.by_uid(uid).is_some(),
         };
         let retained = item

@@ -148,8 +148,8 @@ impl Custom {
                 shape,
             };
         }
-        // A new stamp alone is not a change: the object keeps its revision, and watchers get no
-        // event.
+        // The stamp records under which schema the object was written. If only that differs, the
+        // write is no change: the object keeps its revision, and watchers get no event.
         if let (
             [
                 Write::Put {

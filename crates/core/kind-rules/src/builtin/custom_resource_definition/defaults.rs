@@ -23,8 +23,10 @@ struct Checker<'a, 'r> {
 }
 
 impl Checker<'_, '_> {
-    /// Within an [implicit field](is_implicit), `implicit` is the path of the value from the root
-    /// of its resource.
+    /// Checks the defaults at and below one node of the schema.
+    ///
+    /// `implicit` is set only within an [implicit field](is_implicit), such as the `metadata` of an
+    /// embedded resource. It is then the path of the value from the root of that resource.
     fn walk(
         &mut self,
         node: &Node,
@@ -120,6 +122,7 @@ fn nest(path: &LazyPath<'_>, value: Value) -> Value {
     }
 }
 
+/// Returns whether a value has fields that its schema does not declare.
 /// `additionalProperties: true` allows any key, but declares no fields for the values.
 fn has_unknown_fields(schema: &Value, value: &Value, preserves: bool) -> bool {
     let preserves = preserves || schema[PRESERVE] == true;

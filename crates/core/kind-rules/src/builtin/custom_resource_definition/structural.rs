@@ -83,7 +83,8 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
             "must be false if x-kubernetes-int-or-string is true",
         );
     }
-    // Kubernetes checks this only for the root's branches, and published CRDs rely on that.
+    // A field that a branch restricts must be declared outside the branches. Kubernetes checks this
+    // only for the root's branches, and published CRDs rely on that.
     if is_root {
         each_branch(schema, at, &mut |branch, place| {
             check_declared(branch, place, schema, at, report);
@@ -166,7 +167,7 @@ fn check_branch(branch: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     each_child(branch, at, &mut |child, at| check_branch(child, at, report));
 }
 
-/// Each field that a branch restricts must be declared outside the branches.
+/// Checks that each field that a branch restricts is also declared outside the branches.
 fn check_declared(
     branch: &Value,
     place: &LazyPath<'_>,

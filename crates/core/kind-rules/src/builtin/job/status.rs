@@ -100,6 +100,7 @@ fn check_fields(job: &Value, path: &FieldPath, causes: &mut Causes) {
             "completionTime is required for Complete jobs",
         );
     }
+    // A suspended Job that needs no completions can finish without ever having started.
     if finished && start.is_none() && !(spec["suspend"] == true && spec["completions"] == 0) {
         causes.required(
             &path.child("startTime"),

@@ -60,6 +60,8 @@ pub(super) fn check(object: &Value, old: Option<&Value>, causes: &mut Causes) {
 }
 
 fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    // The cluster IPs are immutable only while the Service needs them both before and after the
+    // update. A Service that stays headless has none to compare.
     if !needs_cluster_ip(spec) || !needs_cluster_ip(old) || (is_headless(spec) && is_headless(old))
     {
         return;
