@@ -1,9 +1,9 @@
 //! Sorting, collecting and looking up, with less code for the compiler to generate.
 //!
-//! The standard library compiles its sort again for each closure, also for the one inside each
-//! `collect` into a B-tree, and a whole B-tree for each pair of key and value types. That was half
-//! of some crates' machine code. Hot paths still use the standard sort and `collect`, which run
-//! faster.
+//! The standard library's sort is compiled again for each closure, and each `collect` into a B-tree
+//! contains such a sort. A whole B-tree is compiled for each pair of key and value types. Together,
+//! these once made up half of some crates' machine code. Hot paths still use the standard sort and
+//! `collect`, which run faster.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -92,8 +92,10 @@ impl<I: Iterator> Collect for I {}
 #[expect(clippy::disallowed_types, reason = "`LookupMap` hides the order")]
 type HashMap<K, V> = std::collections::HashMap<K, V>;
 
-/// A hash map that cannot be iterated, so pure crates may use it. It compiles in a third of the
-/// time of a B-tree, and its methods are those of the standard maps.
+/// A hash map that cannot be iterated. Callers cannot depend on its random order, so pure crates
+/// may use it.
+///
+/// It compiles in a third of the time of a B-tree, and its methods are those of the standard maps.
 ///
 /// It drops its values in a random order, so it is only for plain data, not for channels or guards.
 #[derive(Clone)]

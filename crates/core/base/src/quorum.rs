@@ -1,4 +1,5 @@
-//! The rule that Raft groups of members and of a volume's copies share.
+//! The majority rule, which is shared by the Raft group of the members and those of replicated
+//! volumes.
 
 /// Returns how many of `voters` must take part in a decision: more than half of them.
 pub const fn majority(voters: usize) -> usize {

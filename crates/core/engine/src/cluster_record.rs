@@ -18,20 +18,22 @@ pub struct ClusterRecord {
     /// Identifies the cluster's history. It starts empty, and gets a new random value after each
     /// restore or recovery.
     pub incarnation: String,
-    /// Whether the cluster does not answer to its name under `.local`. A restored cluster starts
-    /// like this, because the original may still run. Setting the shared address ends it.
+    /// Whether the cluster refrains from answering to its name under `.local`.
+    ///
+    /// A restored cluster starts with this set, because the original may still be running under
+    /// that name. Setting the shared address clears it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub withholds_name: bool,
     /// The lowest feature level of all members at the last check. It never decreases.
     pub feature_level: u32,
     /// The feature level that each member's binary reports.
     pub levels: BTreeMap<MemberId, u32>,
-    /// The bytes of memory of each member that measures them. The API server derives the store's
-    /// quota from the smallest voter's.
+    /// The memory in bytes of each member that can measure it. The API server derives the store's
+    /// quota from the voter with the least.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub memory: BTreeMap<MemberId, u64>,
-    /// The names of the voters, as long as `memory` has entries. While it is empty, the memory of
-    /// all members counts.
+    /// The names of the voters, which are recorded only while `memory` has entries. If this is
+    /// empty, the quota is derived from all members instead.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub voters: BTreeMap<MemberId, String>,
     /// The public keys from the last key replacement. Before the first one, they come from the API

@@ -99,7 +99,8 @@ pub struct ControlPlane {
     raft: raft::Member,
     store: Store,
     view: View,
-    /// The revision of the state that precedes the log, in which a leader has nothing to do.
+    /// The revision of the initial state, if the cluster began with one. That state leaves a leader
+    /// nothing to do, so a leader whose view is still at this revision skips its resync.
     at_rest: Option<Revision>,
     rng: Rng,
     leader: Option<Leader>,
@@ -119,14 +120,14 @@ pub struct ControlPlane {
     address: SharedAddress,
     /// When the autopilot runs next.
     next_autopilot_check: Instant,
-    /// The revision of the member list that the Raft group matched at the last check, if the group
-    /// has no learners.
+    /// The revision of the member list that the Raft group matched at the last check. It is `None`
+    /// if the group did not match or had learners, because the autopilot may then have work.
     fulfilled: Option<Revision>,
     /// The time of the last step.
     stepped: Instant,
-    /// Whether the view has every write acknowledged before this start, and whether a read to
-    /// confirm that is in flight.
+    /// Whether the view has every write that was acknowledged before this member started.
     current: bool,
+    /// Whether the read that will set `current` is in flight.
     is_read_pending: bool,
     /// When this member last heard from a peer, or last asked whether it is still in the group.
     last_contact: Instant,
@@ -150,13 +151,16 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// A new or restored member.
+    /// Creates a member, either new or from its restored state.
     pub fn new(now: Now, options: ControlPlaneOptions, restored: Option<Restored>) -> Self {
         Self::starting_from(None, now, options, restored)
     }
 
-    /// Like [`Self::new`], with a state that precedes the log's first entry. Every member of the
-    /// cluster must get the same one at every start. It must leave a leader nothing to do.
+    /// Like [`Self::new`], but the cluster begins with the state `initial` instead of an empty one.
+    ///
+    /// That state is not in the log, so every member must be given the same one at every start. It
+    /// must also be fully reconciled, because a leader skips its resync while the state is
+    /// unchanged.
     pub fn starting_from(
         initial: Option<Store>,
         now: Now,
@@ -246,7 +250,8 @@ impl ControlPlane {
         self.leader.is_some()
     }
 
-    /// The term in which this member leads, from its election on.
+    /// The term in which this member leads. It is set at the election, which is before
+    /// [`Self::is_leading`] becomes true.
     pub fn lead_term(&self) -> Option<u64> {
         self.leading
     }
@@ -280,7 +285,8 @@ impl ControlPlane {
         self.quorum.loss()
     }
 
-    /// This member's lease of the shared address. The driver keeps its interface in step with it.
+    /// This member's lease of the shared address. The driver adds the address to the network
+    /// interface, or removes it, to match.
     pub fn address_lease(&self) -> Option<AddressLease> {
         self.address.lease()
     }
@@ -365,8 +371,8 @@ impl ControlPlane {
             .min()
     }
 
-    /// Whether the autopilot may have work. In a quiescent group without learners, that requires a
-    /// change to the member list.
+    /// Whether the autopilot may have work. A quiescent group that already matches the member list
+    /// has none until that list changes, so its leader needs no timer.
     fn needs_autopilot_check(&self) -> bool {
         let rests =
             || self.raft.is_quiescent() && self.fulfilled == Some(self.view.last_change(&MEMBERS));
@@ -799,9 +805,11 @@ impl ControlPlane {
         self.view.last_change(&MEMBERS) > Revision(0)
     }
 
-    /// After a silence, asks the voters whether this member is still in the group. A voter learns
-    /// that by standing for election. A learner that was removed while away would never get another
-    /// message.
+    /// Asks the voters whether this learner is still in the group, if no peer has sent it anything
+    /// for a while.
+    ///
+    /// A member may have been removed while it was away. A voter finds that out when it stands for
+    /// election, but a learner never does so, and would wait for a message forever.
     fn probe_peers(&mut self, now: Now, out: &mut Vec<Output>) {
         if now.mono.saturating_since(self.last_contact) < SILENCE_MAX
             || self.membership().kind_of(self.options.raft.id) != raft::MemberKind::Learner

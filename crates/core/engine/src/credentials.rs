@@ -24,7 +24,8 @@ pub use revocations::RevokeUser;
 pub(crate) use revocations::revoke_member;
 pub use trust::{KeyHolder, Trust};
 
-/// The attempts to revoke a user or to replace the keys under concurrent writes.
+/// How many attempts are made to revoke a user or to replace the keys, if other clients keep
+/// writing.
 const ATTEMPTS: u32 = 5;
 
 /// A member's key material: the cluster's keys of one generation, and its own admin token.
@@ -88,7 +89,8 @@ impl Credential {
 /// A stored object that cannot be decoded. The member rejects every credential that the object
 /// might have revoked.
 ///
-/// A replacement of the keys rewrites both objects, and invalidates all those credentials.
+/// Replacing the keys repairs either case. It rewrites both the keys and the revocations, and
+/// invalidates all credentials that they could have revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
     /// The list of revoked users.

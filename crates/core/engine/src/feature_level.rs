@@ -2,8 +2,8 @@
 //! members understand them.
 //!
 //! Every member writes its binary's level and its memory size to the cluster record. The leader
-//! raises the cluster's level to the lowest of these, one record at a time, and never lowers it. A
-//! binary below the cluster's level must stop, because it would misread the log.
+//! raises the cluster's level to the lowest level that the members have reported, and never lowers
+//! it. A binary below the cluster's level must stop, because it would misread the log.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ impl ControlPlane {
                 });
             }
         }
-        // A stale view does no harm: its proposal fails the precondition.
+        // This needs no read barrier. If the view is stale, the proposal fails its precondition.
         if now.mono < self.levels.next_check || self.next_level_check().is_none() {
             return;
         }

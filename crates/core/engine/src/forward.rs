@@ -17,8 +17,10 @@ use crate::{ProposalId, ProposalOutcome};
 pub(crate) const WAITING_MAX: usize = 16_384;
 /// How long a member waits for the leader's receipt, which comes within a round trip or never.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The wait is a second longer for each such amount in flight, up to three times as long. It is half
-/// of what the slowest supported link carries.
+/// The assumed speed of the link to the leader, which is half that of the slowest supported link.
+///
+/// The wait for a receipt is extended by the time that the bytes in flight need at this speed, up
+/// to three times [`RECEIPT_TIMEOUT`] in total.
 const BYTES_PER_SECOND: usize = 64 << 10;
 /// The number of applied entries whose results are kept for transactions with an unknown log
 /// position. An entry may arrive before the leader's receipt.
@@ -84,7 +86,8 @@ impl Forwards {
         self.bytes
     }
 
-    /// Numbers the transactions for the leader of a term.
+    /// Records transactions as sent to the leader of `term`, and returns them with their sequence
+    /// numbers.
     pub(crate) fn send(
         &mut self,
         now: Instant,
@@ -207,7 +210,7 @@ impl Forwards {
         }
     }
 
-    /// Gives up on overdue receipts.
+    /// Reports an unknown outcome for each transaction whose receipt is overdue.
     pub(crate) fn expire(&mut self, now: Instant) {
         // This runs on every step. Numbers increase over time, so the search can stop at the first
         // recent transaction.

@@ -2,7 +2,7 @@
 
 use coracle_store::View;
 
-/// Follows the watch window from one view to the next.
+/// Remembers the size of the watch window between views, to notice when a large one has expired.
 #[derive(Debug, Default)]
 pub(crate) struct IdleDetector {
     had_large_window: bool,

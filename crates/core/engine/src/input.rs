@@ -55,7 +55,8 @@ pub enum Input {
     /// A snapshot transfer to a member has finished, successfully or not.
     SnapshotSent(MemberId, bool),
     /// Starts a linearizable read, which sees every write acknowledged before it: see
-    /// [`crate::Wait::Read`]. The driver chooses the ID, which must be below the maximum.
+    /// [`crate::Wait::Read`]. The driver chooses the ID. The two highest IDs are reserved for the
+    /// control plane's own reads.
     Read(ReadId),
     /// Asks for the leadership to move to the given member. This member need not be the leader.
     TransferLead(MemberId),
@@ -65,7 +66,7 @@ pub enum Input {
     /// the address from its interface. See [`crate::ControlPlane::address_lease`].
     CanHoldAddress(bool),
     /// How many ports of Services and Ingresses this member has failed to open. The shared address
-    /// moves to a candidate with fewer.
+    /// moves to a candidate that has fewer such ports.
     ClosedPorts(u32),
     /// Everything up to this batch is durable.
     Persisted(PersistId),
@@ -79,8 +80,9 @@ pub enum Input {
     /// A node's agent is alive. A follower forwards this to the leader.
     Heartbeat(String),
     /// The monotonic and the wall clock drifted apart by more than [`crate::CLOCK_DRIFT_MAX`] since
-    /// the last step: the machine slept, or its clock was set. Nothing counts as missed for that
-    /// time.
+    /// the last step, because the machine slept or its clock was set.
+    ///
+    /// Heartbeats that did not arrive during that time do not count as missed.
     ClockJumped,
     /// The answer to [`crate::Output::CheckLinks`]: the members without a connection, and their
     /// names for messages.
@@ -88,8 +90,8 @@ pub enum Input {
     /// The last requested snapshot could not be saved. The next attempt waits until the log has
     /// grown again.
     SnapshotFailed,
-    /// The snapshot of this index is damaged or missing. If it is the last one, the member saves
-    /// another: its peers and its next start need it.
+    /// The snapshot at this index is damaged or missing. If it is the latest snapshot, the member
+    /// saves a new one, because lagging peers and its own next start depend on it.
     SnapshotUnreadable(u64),
     /// A snapshot of the state at this index is durable.
     SnapshotSaved {

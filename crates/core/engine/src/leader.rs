@@ -28,8 +28,8 @@ use serde_json::Value;
 use crate::bootstrap;
 use crate::leader::action::ActionId;
 
-/// How many keys are reconciled in one step, and how many pods are placed: a step stays under a
-/// millisecond.
+/// How many keys are reconciled in one step, and how many pods are placed. These limits keep a step
+/// under a millisecond.
 const RECONCILES_PER_STEP: usize = 8;
 const DECISIONS_PER_STEP: usize = 16;
 /// How many inputs may be handled before the next slice of a resync, which takes milliseconds. With
@@ -65,8 +65,8 @@ const NORMAL_EVENT_MILLIS: u64 = 50;
 enum Origin {
     Controller(WorkId),
     Scheduler(Box<Scheduled>),
-    /// Holds the objects to create after this batch. A cluster counts as started once its Services
-    /// exist, so the order matters.
+    /// The creation of a bootstrap object. The queue holds the objects to create after this batch.
+    /// Their order matters, because a cluster counts as started once its Services exist.
     Bootstrap(VecDeque<Action>),
     /// No component waits for the result.
     Nobody,
@@ -128,7 +128,7 @@ pub(crate) struct Leader {
     refused: Vec<(Decision, Failure)>,
     next_batch: u64,
     next_action: u64,
-    /// There may be more to do than the last step's budget allowed.
+    /// Whether the last step may have left work undone because it reached its budget.
     more: bool,
     /// How many more inputs may be handled before the next slice of a resync.
     inputs_first: usize,
@@ -292,8 +292,10 @@ impl Leader {
         std::mem::take(&mut self.out)
     }
 
-    /// Calls [`Self::run`] after an input. During a resync, most slices are left to ticks, which
-    /// the driver sends when no input is waiting.
+    /// Like [`Self::run`], for a step that has just handled an input.
+    ///
+    /// During a resync, it mostly does no work, so that inputs are not delayed. The resync then
+    /// advances on ticks, which the driver sends when no input is waiting.
     pub(crate) fn run_after_input(&mut self, view: &View, now: Now) -> Vec<(ActionId, Request)> {
         let Some(left) = self.inputs_first.checked_sub(1) else {
             return self.run(view, now);
@@ -403,7 +405,8 @@ impl Leader {
         self.record_series(&event, pod.revision(), now, now);
     }
 
-    /// Creates the leading run of missing objects that belong to the same resource.
+    /// Creates the objects at the front of `missing` that belong to the same resource. The
+    /// remaining objects follow when this batch has finished.
     fn bootstrap(&mut self, mut missing: VecDeque<Action>, now: Now) {
         let Some(resource) = missing.front().map(|first| first.target().resource.clone()) else {
             return;

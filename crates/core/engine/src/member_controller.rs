@@ -123,7 +123,8 @@ fn deletion_of(pod: &Object, user: &str) -> Request {
         .json(json!({"preconditions": {"uid": pod.metadata().uid}}))
 }
 
-/// Builds the request for a node's Event that happens once, so that there is nothing to count.
+/// Builds the request that creates an Event from a node. It is for Events that happen once, so
+/// repetitions are not counted.
 fn event_request(component: &str, node: &str, record: &EventRecord, now: Now) -> Option<Request> {
     let mut rng = Rng::seeded(now.mono.as_nanos());
     let write = EventRecorder::default().record(component, Some(node), record, now, &mut rng);
@@ -163,8 +164,8 @@ pub struct Context<'a> {
     pub leads: bool,
 }
 
-/// A controller of one member. Only this crate can build its steps, so a driver cannot implement
-/// it.
+/// A controller that runs on each member. Only this crate can build a [`Step`], so a driver cannot
+/// implement the trait.
 pub trait MemberController: Sized + Send + 'static {
     /// The name in metrics and spans.
     const NAME: &'static str;
@@ -176,7 +177,7 @@ pub trait MemberController: Sized + Send + 'static {
     /// The watches that trigger a reconcile.
     fn watches() -> Vec<Watch>;
 
-    /// The first step for a key; the object may be gone.
+    /// Returns the first step of a key's reconcile. The key's object may no longer exist.
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self>;
 }
 
@@ -185,7 +186,8 @@ pub trait MemberController: Sized + Send + 'static {
 enum Requeue {
     OnChange,
     After(Duration),
-    /// Like `After`, but even a watch event must wait for `rest`.
+    /// After the time `after`. A watch event can bring the reconcile forward, but not to before
+    /// `rest` has passed.
     Paced {
         rest: Duration,
         after: Duration,

@@ -48,13 +48,15 @@ pub enum NodeSetInput {
     Tick,
     /// Adds the agent of a node with a real runtime. It gets no objects before [`Self::List`].
     Join(Box<NodeAgent>),
-    /// A node gets a full listing, because it is new or may have missed changes. No view may be
-    /// older than an earlier one.
+    /// Gives a node a full listing, because it is new or may have missed changes. The view must not
+    /// be older than any view that the set has had before.
     List(Arc<str>, View),
-    /// The newest view, whenever it changes and when [`NodeSet::wants_view`] says so.
+    /// The newest view. The driver sends it whenever the view changes, and whenever
+    /// [`NodeSet::wants_view`] returns true.
     View {
         view: View,
-        /// Whether the member leads. Only the leader runs fake nodes, so each has one agent.
+        /// Whether the member leads. Only the leader runs fake nodes, so that no fake node has two
+        /// agents.
         leads: bool,
     },
     /// An input for one agent: from its runtime, its disk or its machine.
@@ -125,8 +127,8 @@ pub struct NodeSet {
     recorder: EventRecorder,
     event_budget: EventBudget,
     idle: IdleDetector,
-    /// Events that runtimes sent before their nodes joined. A runtime starts first, and reports a
-    /// missing Engine only once.
+    /// Events that runtimes sent before their nodes joined. They must be kept, because a runtime
+    /// starts before its node and reports a missing Docker Engine only once.
     early: Vec<(Arc<str>, Input)>,
     timers: DelayQueue<Arc<str>>,
     /// The inputs since the last tick.
@@ -180,8 +182,9 @@ impl NodeSet {
 
     /// Whether [`NodeSetInput::View`] must come before other inputs, even with an unchanged view.
     ///
-    /// That is the case when waiting fake nodes or pods can start. It also keeps a stream of inputs
-    /// from hiding changes until they have left the watch window.
+    /// This is true when waiting fake nodes or pods can start. It is also true after many inputs in
+    /// a row, which could otherwise keep the set from seeing changes until they had left the watch
+    /// window.
     pub fn wants_view(&self) -> bool {
         self.turns >= TURNS_MAX || self.adoption.can_start()
     }
@@ -325,8 +328,9 @@ impl NodeSet {
 
     /// Passes the latest changes to the agents.
     fn follow(&mut self, view: &View) {
-        // The recorder remembers pods that are long gone. Its many small allocations are spread
-        // over the heap, and each one keeps the allocator from releasing its page.
+        // Reset the recorder when the cluster becomes idle, because it remembers pods that are long
+        // gone. Its many small allocations are spread over the heap, and each one keeps the
+        // allocator from releasing a page.
         if self.idle.has_become_idle(view) {
             self.recorder = EventRecorder::default();
         }

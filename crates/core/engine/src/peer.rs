@@ -63,7 +63,7 @@ pub enum PeerMessage {
 }
 
 impl PeerMessage {
-    /// How the message waits for a link.
+    /// Classifies the message for the queues of a link.
     pub fn traffic(&self) -> Traffic {
         match self {
             Self::Raft(message) => message.traffic(),

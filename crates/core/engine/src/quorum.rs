@@ -1,7 +1,7 @@
 //! Detects that a member cannot reach a majority, so that it can fail requests immediately.
 //!
-//! Otherwise each request would time out waiting for a leader, and a laptop's owner could not see
-//! its running pods.
+//! Without this, each request would time out while it waits for a leader. For example, the owner of
+//! a disconnected laptop could not even list the pods that still run on it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -111,8 +111,8 @@ impl QuorumMonitor {
         let Some(due) = &mut self.due else {
             return false;
         };
-        // A learner never starts an election, so it keeps a lost leader. Only the link reveals the
-        // loss.
+        // A learner never starts an election, so it goes on naming a leader that is gone. A known
+        // leader therefore counts only while the link to it is up.
         let is_led = self
             .leader
             .is_some_and(|leader| down.iter().all(|(member, _)| *member != leader));

@@ -36,8 +36,8 @@ impl Readiness {
 /// The state that a driver has published for its [`crate::ControlPlane`]. Each call returns the
 /// newest value.
 ///
-/// The driver publishes a view before the readiness that describes it, and the machines read the
-/// readiness first.
+/// The driver must publish a view before the readiness that describes it. The state machines read
+/// them in the opposite order, so a view is never older than the readiness that they have seen.
 pub trait Published {
     /// [`crate::ControlPlane::readiness`].
     fn readiness(&self) -> Readiness;
@@ -57,9 +57,11 @@ pub(crate) enum Barrier {
     Never,
     /// Before the request runs.
     First,
-    /// The request first runs on any view. If it yields one transaction, the preconditions check
-    /// its assumptions at its position in the log. After a conflict it runs on a view that includes
-    /// that position. Any other result is dropped, and the request runs again behind the barrier.
+    /// The request first runs without the barrier, on a view that may be stale.
+    ///
+    /// If it yields a single transaction, that is safe: the preconditions check its assumptions at
+    /// its position in the log, and after a conflict it runs on a view that includes that position.
+    /// Any other result is dropped, and the request runs again behind the barrier.
     ///
     /// Inputs outside the preconditions (roles, limits, a custom kind's schema) may be as old as
     /// the view. kube-apiserver has the same lag from its watches.
@@ -69,7 +71,8 @@ pub(crate) enum Barrier {
 impl Barrier {
     /// The barrier of a client's request.
     pub(crate) fn of(request: &Request, options: &ServerOptions, member: &impl Published) -> Self {
-        // Only the authorization of these requests can depend on the state.
+        // The responses to these paths do not depend on the state, although their authorization
+        // may.
         let is_stateless = || matches!(request.path.as_str(), "/livez" | "/healthz" | "/version");
         match member.readiness() {
             Readiness::Alone => Self::Never,
@@ -78,8 +81,8 @@ impl Barrier {
             {
                 Self::Never
             }
-            // The empty view was never the cluster's state, so it does not even answer
-            // `resourceVersion=0`.
+            // A starting member publishes an empty view, which was never the cluster's state. It
+            // must not be used even for `resourceVersion=0`, which accepts any past state.
             Readiness::Starting => Self::First,
             Readiness::Current if is_stateless() => Self::Never,
             Readiness::Current => match request.method {

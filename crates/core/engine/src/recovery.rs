@@ -18,8 +18,10 @@ use crate::member_controller::BackupSchedule;
 use crate::membership::removed_node;
 use crate::{ClusterRecord, MemberRecord, Restored, Wants};
 
-/// How far the revision jumps at least. No cluster writes this much between a backup and its loss,
-/// so clients never see the revision decrease, even if the machine's clock is wrong.
+/// The minimum jump of the revision in a restore or a recovery.
+///
+/// No cluster writes this much between a backup and its loss, so clients never see the revision
+/// decrease, even if the machine's clock is wrong.
 const REVISION_JUMP: u64 = 1_000_000_000;
 /// The id of a restored cluster's member.
 pub const FIRST_MEMBER: MemberId = MemberId(1);
@@ -205,9 +207,10 @@ fn remove(store: &mut Store, term: u64, members: &[MemberRecord]) {
 
 /// Keeps a restored cluster away from the clients of the original.
 ///
-/// A restore may be a drill, while the original still runs. Its clients would accept the copy's
-/// certificate, and the writes that the copy acknowledged would be lost with it. Only the owner
-/// knows whether the original is gone for good.
+/// A restore may be a drill, while the original cluster still runs. The original's clients would
+/// accept the copy's certificate, and any writes that the copy acknowledged would be lost when the
+/// drill ends. So the copy takes neither the shared address nor the name until its owner, who alone
+/// knows that the original is gone, sets the address.
 fn give_up_clients(store: &mut Store, term: u64, members: &[MemberRecord]) {
     let view = store.view();
     let record = ClusterRecord {
@@ -244,8 +247,8 @@ fn change_volumes(store: &mut Store, term: u64, change: impl Fn(&mut Value) -> b
     }
 }
 
-/// Marks the nodes of a cluster that cannot grow. It has no member list, so only a Node names its
-/// member.
+/// Marks the nodes of a cluster that cannot grow as removed. Such a cluster has no member list, so
+/// its member can be found only through its Node.
 fn mark_unlisted_nodes(view: &View) -> Transaction {
     // Fake nodes report no runtime handlers.
     let nodes = view.list(&NODES, None).filter(|node| {
@@ -280,9 +283,10 @@ fn start_incarnation(store: &mut Store, term: u64, survivor: &MemberRecord, inca
 
 /// Raises the revision to the microseconds since 1970.
 ///
-/// The state may be older than another restore or recovery, whose jump it knows nothing about. No
-/// cluster writes once per microsecond, so the clock is ahead of that incarnation too. A finer unit
-/// would exceed the integers that a metric's float can hold.
+/// A fixed jump is not enough if the same backup is restored twice, because the second restore
+/// knows nothing of the first one's revisions. No cluster writes once per microsecond, so the clock
+/// is ahead of every earlier incarnation. A finer unit would exceed the integers that a metric's
+/// float can hold.
 fn advance_to_clock(store: &mut Store, now: Timestamp) {
     let micros = u64::try_from(now.as_nanos() / 1000).unwrap_or(0);
     let missing = micros.saturating_sub(store.view().revision().0);

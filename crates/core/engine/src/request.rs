@@ -115,7 +115,8 @@ impl RequestHandler {
         requester: Requester,
         rng: Rng,
     ) -> (Self, Step) {
-        // A leader's view is current, and the store rejects the transactions of a past term.
+        // A leader's controllers need no barrier. Its view is current, and if it has been deposed,
+        // the store rejects the transactions of its term.
         let barrier = if requester.term().is_some() {
             Barrier::Never
         } else {
@@ -138,8 +139,8 @@ impl RequestHandler {
         }
         let next = handler.machine.advance(&member.view(), now, Resume::Start);
         let step = match again {
-            // Without a transaction, no precondition validates the possibly stale view. Start over
-            // behind the barrier.
+            // A request may skip the barrier if it ends in a transaction, whose preconditions catch
+            // a stale view. This one did not, so start over behind the barrier.
             Some(request) if !matches!(next, Next::Propose(_)) => {
                 handler.machine = new(request);
                 Step::Wait(Wait::Read)
@@ -161,10 +162,12 @@ impl RequestHandler {
         self.guard(member, step)
     }
 
-    /// Makes a client's write fail after a revocation that this member has not applied yet. A write
-    /// passes no read barrier, so a member that wakes from sleep would otherwise forward the writes
-    /// of revoked credentials. Even a sole member needs this, because a revocation may be waiting
-    /// in its log.
+    /// Adds a precondition to a client's write, so that it fails if the client's credential was
+    /// revoked by an entry that this member has not applied yet.
+    ///
+    /// A write passes no read barrier, so a member that wakes from sleep would otherwise forward
+    /// the writes of revoked credentials. Even a sole member needs this, because a revocation may
+    /// be waiting in its log.
     fn guard(&self, member: &impl KeyHolder, mut step: Step) -> Step {
         let Requester::Client(credential) = &self.requester else {
             return step;
@@ -216,7 +219,8 @@ impl RequestHandler {
     }
 
     fn advance(&mut self, member: &impl Published, now: Now, resume: Resume) -> Step {
-        // The handler keeps no view: across a wait it would keep every replaced object in memory.
+        // The handler fetches the view anew each time. If it held one across a wait, every object
+        // that is replaced in the meantime would stay in memory.
         let next = self.machine.advance(&member.view(), now, resume);
         self.follow(member, now, next)
     }
@@ -276,8 +280,9 @@ impl RequestHandler {
         }
     }
 
-    /// Answers a person's read from the last known state, with a warning. Returns `None` for any
-    /// other request, or one that needs more than the state.
+    /// Answers a person's read from the last known state, with a warning, if the member has lost
+    /// its majority. Returns `None` for any other request, and for a read that the state alone
+    /// cannot answer.
     fn serve_stale(&mut self, member: &impl Published, now: Now) -> Option<Reply> {
         let loss = member.quorum_loss().filter(|_| self.accepts_stale)?;
         self.machine
@@ -296,8 +301,9 @@ impl RequestHandler {
     }
 }
 
-/// Whether a request is a read by a person. A controller must not act on stale state, but a person
-/// gets a warning.
+/// Whether a request is a read by a person: one from kubectl or the CLI, or a request for a pod's
+/// log. Only these may get stale state. A person sees the warning, but a controller would act on
+/// the state.
 fn is_interactive_read(request: &Request) -> bool {
     let agent = request.user_agent.as_deref().unwrap_or_default();
     let by_hand = agent.starts_with("kubectl") || agent.starts_with("coracle/");

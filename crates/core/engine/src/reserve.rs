@@ -52,7 +52,8 @@ fn is_essential(view: &View, write: &Write) -> bool {
     else {
         return true;
     };
-    // A volume is released before it is deleted.
+    // Members write the first four of these at startup. A PersistentVolume must be updated to
+    // release it before it can be deleted.
     if [NODES, MEMBERS, CLUSTERS, SETTINGS, PERSISTENT_VOLUMES].contains(&key.resource) {
         return true;
     }
@@ -62,13 +63,13 @@ fn is_essential(view: &View, write: &Write) -> bool {
     let Ok(new) = old.updated(old.revision(), body.clone(), attributes.clone()) else {
         return false;
     };
-    // A namespace's admin cannot write status, and so cannot use up the reserve by repeating such a
-    // write.
+    // The rules below admit changes of the status. A namespace's admin cannot write a status, and
+    // so cannot use up the reserve by repeating such a write.
     let changes = |field: &str| old.value(None)[field] != new.value(None)[field];
     let before = old.metadata();
     let after = new.metadata();
     if key.resource == JOBS && changes("status") {
-        // A Job counts its pods before they lose their finalizer.
+        // A Job's status must count its pods before they can lose their finalizer and be deleted.
         return true;
     }
     // Pods and namespaces report their termination in their status before they are deleted. A

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use crate::ClusterRecord;
 use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
 
-/// The attempts to change the settings under concurrent writes.
+/// How many attempts are made if other clients keep changing the settings.
 const ATTEMPTS: u32 = 5;
 
 /// Changes some of the settings, and returns all of them.
@@ -72,7 +72,8 @@ impl<M> Update<M> for ChangeSettings {
         settings
             .check()
             .map_err(|error| Status::bad_request(error.to_string()))?;
-        // Whoever sets the address of a restored cluster, even to none, says that it is no drill.
+        // A restored cluster withholds its name in case the restore is only a drill. Setting the
+        // address, even to none, is how its owner says that it replaces the original.
         let mut record = ClusterRecord::of(view);
         let takes_name = record.withholds_name && self.changes.contains_key("address");
         if settings == view.settings() && !are_unreadable(view) && !takes_name {

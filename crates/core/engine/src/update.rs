@@ -27,7 +27,7 @@ pub use guarded::{Guard, Guarded};
 
 /// How long [`Backoff::UntilNewerView`] waits for the view to change.
 const NEWER_VIEW_WAIT: Duration = Duration::from_secs(1);
-/// How many retries [`Backoff::Growing`] makes without a pause, and its longest pause.
+/// How many retries [`Backoff::Growing`] makes without a pause, and its longest pause after that.
 const IMMEDIATE_RETRIES: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
@@ -122,9 +122,9 @@ pub struct Policy {
 /// Which attempts wait until the view has every acknowledged write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadBarrier {
-    /// Only those after [`Decision::CatchUp`].
+    /// An attempt waits only if the previous one returned [`Decision::CatchUp`].
     OnDemand,
-    /// The first attempt too.
+    /// The first attempt waits, and so does any attempt after [`Decision::CatchUp`].
     First,
     /// All attempts but the first.
     Retries,
@@ -137,19 +137,20 @@ pub enum ReadBarrier {
 pub enum Submission {
     /// The update fails with 503: see [`Proposal::once`].
     Once,
-    /// It goes to the next leader: see [`Proposal::retrying`].
+    /// The transaction is offered to the next leader: see [`Proposal::retrying`].
     AcrossLeaders,
 }
 
 /// The wait before a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backoff {
-    /// No wait. A member applies the winning write before it learns that its own was rejected.
+    /// Retry at once. This usually sees the conflicting write, because a member applies that write
+    /// before it learns that its own was rejected.
     None,
-    /// Until the view differs from that of the last attempt, or for a second.
+    /// Wait until the view differs from that of the last attempt, but for at most a second.
     UntilNewerView,
-    /// None at first, then a millisecond for each earlier attempt, up to 20. Writers on slower
-    /// members get their turn in these pauses.
+    /// Retry at once at first. Later, wait a millisecond for each earlier attempt, up to 20 ms.
+    /// These pauses give the writers on slower members their turn.
     Growing,
 }
 

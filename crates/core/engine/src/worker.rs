@@ -31,8 +31,8 @@ use crate::{MemberRecord, Wants};
 
 /// The version of all messages in this module. A member rejects any other.
 pub const VERSION: u8 = 1;
-/// How often a stream passes the read barrier and sends a batch, even an empty one. This makes a
-/// member that has lost its majority close the stream.
+/// How often the full member that serves a stream passes the read barrier and sends a batch, even
+/// an empty one. A member that has lost its majority fails the barrier, and closes the stream.
 pub const CONFIRM_EVERY: Duration = Duration::from_secs(2);
 /// How long a call may take. A full member gives up a proposal after 30 seconds.
 pub const CALL_WAIT: Duration = Duration::from_secs(45);
@@ -81,7 +81,7 @@ pub struct Position {
 /// A worker's request to a full member. The connection identifies the worker.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Call {
-    /// The read barrier. Every other call includes it.
+    /// Waits for the read barrier. Every other call passes the barrier too.
     Read,
     /// The worker's node agent is alive.
     Heartbeat,
@@ -167,8 +167,8 @@ pub fn changes_of(
         };
         let key = object.key().clone();
         let old = view.object(object.key());
-        // A batch may skip the deletion of a pod whose successor has the same name, and the node
-        // must see that deletion.
+        // A pod may have been deleted and recreated under the same name between two batches. The
+        // batch then has only the new pod, but the node must also see the deletion of the old one.
         if old.is_some_and(|old| old.metadata().uid != object.metadata().uid) {
             gone.insert(key.clone());
         } else {

@@ -139,8 +139,9 @@ impl Bucket {
     ///
     /// # Errors
     ///
-    /// Fails if the bucket is empty, and the pod's workload has left keys in its counterpart under
-    /// another ServiceAccount or scope.
+    /// Fails if the bucket is empty, but the pod's workload has left keys in the bucket of the same
+    /// name under an earlier ServiceAccount or scope. The pod would otherwise start without its
+    /// data.
     pub fn check_may_open(&self, view: &View, owner: &Owner) -> Result<(), KeyValueError> {
         if self.has_keys(view) {
             return Ok(());
@@ -611,7 +612,8 @@ fn other(why: String) -> KeyValueError {
     KeyValueError::Other(why)
 }
 
-/// FNV-1a. A deliberate collision only makes a page longer.
+/// Hashes a key with FNV-1a, for the order of a listing. A weak hash is enough, because a
+/// deliberate collision only makes a page longer.
 fn hash(key: &str) -> u64 {
     key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

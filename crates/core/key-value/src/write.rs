@@ -1,4 +1,4 @@
-//! A call that writes, from its first attempt to its response.
+//! Runs a key-value call that writes, and retries it after conflicts.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use coracle_store::{Refused, Transaction, View};
 
 use crate::Prepared;
 
-/// The attempts of a call on a contended key. Each failure means that another writer has succeeded.
+/// How many attempts a call makes on a contended key. Each failure means that another writer has
+/// succeeded.
 const ATTEMPTS: u32 = 200;
 
 /// One call of a guest, with the accounting that it shares with the concurrent calls on its member.

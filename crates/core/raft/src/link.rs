@@ -21,16 +21,19 @@ pub use parts::Parts;
 
 use crate::MemberId;
 
-/// How a message is queued. A group's messages of one variant arrive in order.
+/// The class of a message, which decides how it is queued. Messages of the same group and class
+/// arrive in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// A short message that a timer waits for, such as a vote. It overtakes the others.
+    /// A short message that a timer waits for, such as a vote. It overtakes entries and bulk data.
     Urgent,
-    /// An urgent message to a follower that has the committed entries up to this position.
+    /// A heartbeat, which is as urgent as a vote. Its position says how many committed entries the
+    /// follower already has, so the outbox can drop the appends that repeat them.
     Heartbeat(Position),
     /// A part of the leader's log.
     Entries(Position),
-    /// Other data. Of two equal messages, one may be dropped.
+    /// Other data, such as a forwarded transaction. A message is dropped if an identical one is
+    /// still queued.
     Bulk,
 }
 
@@ -40,7 +43,8 @@ pub struct Position {
     pub(crate) to: MemberId,
     /// The leader's term.
     pub(crate) term: u64,
-    /// The last index that the follower has, or must have for an append.
+    /// For a heartbeat, the last committed index that the follower has. For an append, the index
+    /// just before its entries.
     pub(crate) after: u64,
 }
 

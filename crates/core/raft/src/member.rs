@@ -52,9 +52,9 @@ pub struct Member {
     rng: Rng,
     /// Whether the member has taken its first step, which processes the restored state.
     begun: bool,
-    /// The randomized election timeout in ticks. It was chosen for the term, role and leader in
-    /// `standing`.
+    /// The randomized election timeout in ticks.
     drawn: usize,
+    /// The term, role and leader for which `drawn` was chosen.
     standing: RoleState,
     /// How many new terms this member has seen since it last knew a leader.
     leaderless_terms: u32,
@@ -66,7 +66,8 @@ pub struct Member {
     next_persist: PersistId,
     /// The raft crate's ready number for each batch in flight.
     persisting: VecDeque<(PersistId, u64)>,
-    /// The oldest batch in flight, and when it became the oldest.
+    /// The oldest batch in flight, and when it became the oldest. A batch that stays here for too
+    /// long shows that the disk hangs.
     awaited: Option<(PersistId, Instant)>,
     /// The batch and index of a received snapshot that is being persisted. No later entry is
     /// applied until it is durable.
@@ -74,11 +75,11 @@ pub struct Member {
     /// The current hard state, and the last one sent to the disk.
     hard_state: HardState,
     written: HardState,
-    /// Since when the commit index has been ahead of the written one.
+    /// When the commit index moved ahead of the one on disk, or `None` if the disk is up to date.
     commit_unwritten_since: Option<Instant>,
-    /// The last batch that changed the term.
+    /// The last batch that changed the term. Heartbeat responses must wait until it is durable.
     term_batch: Option<PersistId>,
-    /// The memberships back to the last snapshot, each with its first index.
+    /// Every membership since the last snapshot, each with the log index at which it took effect.
     memberships: VecDeque<(u64, Membership)>,
     /// This member's proposals, by index and term.
     proposals: BTreeMap<(u64, u64), ProposalId>,
@@ -403,6 +404,7 @@ impl Member {
             return Err(ChangeRefused::UnderWay);
         }
         let step = Step::begin(membership, change).ok_or(ChangeRefused::Nothing)?;
+        // The group must keep a voter: either an existing one stays, or the change adds one.
         let stays = |voter: &&MemberId| {
             change
                 .0
@@ -426,7 +428,8 @@ impl Member {
         Ok(step)
     }
 
-    /// The leader leaves a joint configuration, even one that an earlier leader entered.
+    /// Proposes the entry that ends a joint configuration, if this member leads. It does so even if
+    /// an earlier leader began the change.
     fn end_change(&mut self) {
         if !self.is_leader() || !self.membership().is_joint() || self.node.raft.has_pending_conf() {
             return;
@@ -454,7 +457,7 @@ impl Member {
         }
     }
 
-    /// The most up-to-date active voter.
+    /// Chooses the next leader: the active voter with the most up-to-date log.
     fn successor(&self) -> Option<MemberId> {
         let membership = self.membership();
         let peers = self.status().peers;

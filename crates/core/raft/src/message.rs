@@ -136,9 +136,11 @@ impl Message {
         }
     }
 
-    /// How the message waits for a link. An append without entries must not overtake the others,
-    /// or the follower would reject it. A heartbeat may, because it refers only to entries that the
-    /// follower has acknowledged.
+    /// Classifies the message for the queues of a link.
+    ///
+    /// An append without entries must not overtake earlier appends, or the follower would reject
+    /// it. A heartbeat may overtake them, because it refers only to entries that the follower has
+    /// acknowledged.
     pub fn traffic(&self) -> Traffic {
         let position = |after| Position {
             to: MemberId(self.0.to),
@@ -147,7 +149,8 @@ impl Message {
         };
         match self.0.get_msg_type() {
             MessageType::MsgAppend => Traffic::Entries(position(self.0.index)),
-            // `Member::identify_commit` says when the index is in which field.
+            // If the committed entry is compacted, `Member::identify_commit` has moved its index
+            // from `commit` to `index`. The other field is zero.
             MessageType::MsgHeartbeat => {
                 Traffic::Heartbeat(position(self.0.commit.max(self.0.index)))
             }

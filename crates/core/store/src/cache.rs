@@ -63,7 +63,8 @@ impl Key {
         }
     }
 
-    /// A key below those of all values at an address. No stored object has revision zero.
+    /// Returns a key that sorts before all cached values at an address, because no stored object
+    /// has revision zero.
     fn below(address: usize) -> Self {
         Self {
             address,

@@ -58,9 +58,9 @@ pub(crate) struct Root {
 
 /// An owner, and a resource and a namespace in which it has dependents.
 type Dependents = (Uid, GroupResource, Arc<str>);
-/// A UUID fits inline.
+/// The key for a UID, which is large enough to hold a UUID inline.
 type UidKey = SortKey<5>;
-/// An IPv4 address fits inline.
+/// The key for an attribute's value, which is large enough to hold an IPv4 address inline.
 type ValueKey = SortKey<2>;
 
 /// The objects of one resource.
@@ -239,8 +239,8 @@ impl Root {
         self.table_mut(resource).last_change = revision;
     }
 
-    /// Returns the revision at which a resource last changed. A compacted revision may have changed
-    /// any resource.
+    /// Returns the revision at which a resource last changed. The result is never below
+    /// `compacted`, because any resource may have changed in the discarded history.
     pub(crate) fn last_change(&self, resource: &GroupResource) -> Revision {
         self.table(resource).map_or(self.compacted, |table| {
             table.last_change.max(self.compacted)

@@ -19,9 +19,11 @@ use crate::{Applied, Entry, Refused, Transaction, View, codec};
 pub struct StoreOptions {
     /// How long the window keeps a change.
     pub window: Duration,
-    /// How long a [large](View::has_large_window) window outlasts the last change if it is also
-    /// more than twice the size of the state, as it is after many deletions. Listing again then
-    /// costs a watcher less than catching up. It has no effect if `window` is shorter.
+    /// A shorter retention for a [large](View::has_large_window) window that is also more than
+    /// twice the size of the state, as it is after many deletions.
+    ///
+    /// Such a window expires once nothing has changed for this long, because listing again then
+    /// costs a watcher less than catching up. This has no effect if `window` is shorter.
     pub idle_window: Duration,
     /// The size limit of the window, counting bodies and an estimated overhead per change. The
     /// limit grows to a quarter of the state's size if that is larger.
@@ -118,7 +120,8 @@ impl Store {
         let idle_timeout = self.idle_timeout();
         if self.window.last_changed() + idle_timeout < entry.time {
             retention = idle_timeout;
-            // The cache expires a few values per entry, which would not empty it in an idle cluster.
+            // Each entry expires only a few cached values, and an idle cluster has too few entries
+            // to empty the cache that way.
             self.cache.clear();
         }
         // The store's time never goes backward, even if a new leader's clock is behind.
@@ -139,7 +142,8 @@ impl Store {
         results
     }
 
-    /// How long after the last change the whole window expires. The next entry then trims it.
+    /// Returns how long after the last change the whole window expires. The window is freed only
+    /// when the next entry is applied.
     pub fn idle_timeout(&self) -> Duration {
         let is_mostly_history = self.window.bytes() / 2 > self.root.bytes;
         if self.window.is_large() && is_mostly_history {
@@ -149,8 +153,11 @@ impl Store {
         }
     }
 
-    /// Evicts the typed values of the objects that the previous entry replaced, and some that
-    /// nobody reads. The former wait for one entry, because controllers read both sides of a change.
+    /// Evicts the cached values of the objects that the previous entry replaced, and some values
+    /// that have not been read recently.
+    ///
+    /// Replaced objects stay cached for one more entry, because controllers read both the old and
+    /// the new object of a change.
     fn shrink_cache(&mut self) {
         let steps = self.window.steps().iter().rev();
         let steps = steps.take_while(|step| step.revision > self.evicted_through);

@@ -116,7 +116,8 @@ impl View {
         self.list_from(resource, namespace, Some((after_namespace, after_name)))
     }
 
-    /// Lists the objects of a namespace whose names continue `prefix`, without visiting the others.
+    /// Lists the objects of a namespace whose names start with `prefix` and are longer than it,
+    /// without visiting the others.
     pub fn list_prefixed<'a>(
         &'a self,
         resource: &GroupResource,
@@ -276,8 +277,9 @@ impl View {
         self.window.changes_after(resource, after)
     }
 
-    /// The revision of a resource's last change or of a later bump, or zero if there was neither.
-    /// Watchers compare it to skip needless polls.
+    /// The revision of a resource's last change, or of the last [`Store::bump`](crate::Store::bump)
+    /// if that is later. It is zero if there was neither. Watchers compare it to skip needless
+    /// polls.
     pub fn last_change(&self, resource: &GroupResource) -> Revision {
         self.root.last_change(resource)
     }

@@ -16,14 +16,17 @@ use crate::pools::Pools;
 use crate::root::Root;
 use crate::{Change, Expired};
 
-/// The estimated overhead of a step and of each change, the latter for the data parsed from the
-/// object. Without them, a window of small objects would use many times its limit.
+/// The estimated memory of a step and of each change, apart from the bodies. A change's share is
+/// mostly the data that was parsed from its object.
+///
+/// Without these, a window of small objects would use many times its limit.
 const STEP_OVERHEAD: usize = 512;
 const CHANGE_OVERHEAD: usize = 3072;
 /// The number of revisions between two retained roots. Retaining a root forces the next write to
 /// copy its path through every map, so most steps do not retain one.
 const ROOT_EVERY: u64 = 256;
-/// A smaller window is not worth waking the members of an idle cluster for.
+/// The size above which a window counts as large. Freeing a smaller one is not worth waking the
+/// members of an idle cluster.
 const IDLE_WINDOW_BYTES_MAX: usize = 4 << 20;
 
 /// The retained history of a store.

@@ -62,8 +62,8 @@ pub trait BlockStore {
     /// Fills `buffer` from `offset` in a block. The range lies within the block.
     fn read(&self, block: Block, offset: usize, buffer: &mut [u8]) -> Result<(), Self::Error>;
 
-    /// Stores `bytes`, whose name is `block`. The store may already have them. They are the
-    /// concatenation of `sources`.
+    /// Stores `bytes` under the name `block`. The store may already have that block. `sources` are
+    /// the pieces from which the bytes were assembled, in order.
     fn write(&mut self, block: Block, bytes: Bytes, sources: &[Piece]) -> Result<(), Self::Error>;
 }
 

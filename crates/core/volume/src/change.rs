@@ -53,7 +53,8 @@ pub enum Operation {
         inode: InodeId,
         name: OwnedName,
     },
-    /// An inode that loses its last name, here or below, becomes an orphan.
+    /// Removes a name. An inode that loses its last name becomes an orphan, as it does with
+    /// `RemoveDirectory` and `Rename`.
     Unlink {
         name: OwnedName,
     },
@@ -101,7 +102,7 @@ enum BorrowedOperation<'a> {
 impl Change {
     /// Returns an upper bound on the encoded size in bytes.
     pub fn size(&self) -> usize {
-        /// More than the numbers of any change take.
+        /// An upper bound on the encoded size of everything but a change's names and data.
         const NUMBERS: usize = 96;
         let variable = match &self.operation {
             Operation::Write { bytes, .. } => bytes.len(),

@@ -62,8 +62,8 @@ pub use task::{SAVED_RECORDS_FACTOR, Storage, Task, TaskOutcome, WriteFailed};
 
 /// The most messages that wait for the disk. Further ones count as lost.
 const HELD_MESSAGES_MAX: usize = 1024;
-/// How long after Raft considers the disk hung the copy reports that it is stalled. That moves
-/// pods, so a disk that is merely slow must not cause it.
+/// How long the copy waits, after Raft considers the disk hung, before it reports that it is
+/// stalled. That report moves pods, so a disk that is merely slow must not cause it.
 const STALL_DELAY: Duration = Duration::from_secs(7);
 /// The batch that starts a new incarnation. It precedes all batches of the Raft member.
 const REVIVAL_BATCH: PersistId = PersistId(0);
@@ -76,7 +76,8 @@ pub struct VolumeCopy {
     placement: Placement,
     limits: Limits,
     allowance: Allowance,
-    /// Until when the copy counts as stalled, because a change has waited long for disk space.
+    /// The time until which the copy counts as stalled because a change has waited too long for
+    /// disk space.
     starved_until: Option<Instant>,
     stage: Stage,
     /// The time of the current step.
@@ -85,13 +86,14 @@ pub struct VolumeCopy {
     /// The committed state, and the last entry in it.
     state: State,
     applied: SnapshotMark,
-    /// The version of the last roster that the log held at the start, committed or not.
+    /// The version of the last roster that was in the log when the copy started, whether or not it
+    /// was committed.
     logged_roster: u64,
     /// The size of each batch that is not durable yet.
     persisting: VecDeque<(PersistId, usize)>,
-    /// The messages that wait for those batches.
+    /// The Raft messages that may not be sent until one of the batches in `persisting` is durable.
     held: VecDeque<Held>,
-    /// Whether the disk had no room for the first of those batches.
+    /// Whether the disk had no room for the first batch in `persisting`.
     is_log_full: bool,
     last_proposal: ProposalId,
     writer: Writer,
@@ -112,7 +114,8 @@ pub struct VolumeCopy {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Stage {
-    /// The copy saves its state as the start of a new incarnation. The batch makes that final.
+    /// The volume is being revived from this copy, which first saves its state as the start of a
+    /// new incarnation. Writing the batch to the log then completes the revival.
     Reviving(WalBatch),
     Running,
     /// The volume was revived from another copy. This one keeps its files and talks to nobody.
@@ -143,8 +146,8 @@ impl From<MemberId> for CopyId {
 }
 
 impl VolumeCopy {
-    /// Starts a copy whose node has [`Duty::Run`](crate::placement::Duty::Run). The generator must
-    /// differ with every start.
+    /// Starts a copy whose node has [`Duty::Run`](crate::placement::Duty::Run). `rng` must have a
+    /// different seed at every start.
     pub fn new(
         now: Now,
         identity: Identity,
@@ -153,8 +156,9 @@ impl VolumeCopy {
         limits: Limits,
         mut rng: Rng,
     ) -> Result<Self, StartError> {
-        // Raft is safe only if a member remembers its votes and entries. Any other files than the
-        // recorded ones could vote twice in a term under this ID.
+        // Raft is safe only if a member remembers its votes and entries. So the copy runs only on
+        // the files that the placement records for it. With any others, it could vote twice in one
+        // term.
         let planned_in = placement
             .copy(identity.copy)
             .filter(|copy| copy.store == Some(identity.store) && copy.id.0 != 0)
@@ -169,17 +173,18 @@ impl VolumeCopy {
             Some(bytes) => State::decode(&bytes)?,
             None => return Err(StartError::NoSnapshot),
         };
-        // A copy stays in the incarnation that planned it, unless it has saved a revival. Taking
-        // the placement's would let the logs of the old group into the revived one.
+        // A copy stays in the incarnation in which it was planned, unless it has saved a revival.
+        // If it adopted the placement's current incarnation, a log of the old group could enter the
+        // revived one.
         let mut incarnation = planned_in.max(state.header.incarnation);
         let is_founder = placement.founder == Some(identity.copy);
         let id = MemberId::from(identity.copy);
 
         let mut stage = Stage::Running;
         let mut inherited = Vec::new();
-        // The volume is being revived from this copy. The batch changes the log only in memory for
-        // now, and goes to disk after the checkpoint that it names. A crash before that finds the
-        // old log, and revives it again.
+        // The volume is being revived from this copy. For now, the batch changes the log only in
+        // memory. It goes to disk after the checkpoint that it points to. After a crash before
+        // then, the copy finds the old log and begins the revival again.
         if is_founder && placement.incarnation > incarnation {
             incarnation = placement.incarnation;
             let batch = revival(&log, id).ok_or(StartError::NoSnapshot)?;
@@ -189,7 +194,8 @@ impl VolumeCopy {
         }
         let config = raft::Config {
             id,
-            // The others learn the members from the log, so empty copies cannot form a group.
+            // Only the founder starts as a voter. The other copies learn the members from the log,
+            // so that empty copies cannot form a group among themselves.
             voters: if is_founder { vec![id] } else { Vec::new() },
             heartbeat: limits.heartbeat,
             election: (limits.heartbeat * 6, limits.heartbeat * 12),
@@ -244,8 +250,9 @@ impl VolumeCopy {
         if copy.stage != Stage::Running {
             copy.state.header.session = 0;
         }
-        // Raft's first step applies the committed entries, which say who votes. An only voter
-        // elects itself at its first tick, so the check has to come between the two.
+        // `check_sole_vote` needs to know who votes, and must run before a sole voter elects
+        // itself. Raft's first step applies the committed entries, which name the voters, and its
+        // first tick holds the election. So the check goes between the two.
         copy.raft(raft::Input::SkipTerms);
         copy.check_sole_vote();
         copy.raft(raft::Input::Tick);
@@ -341,7 +348,7 @@ impl VolumeCopy {
         &self.state.tree
     }
 
-    /// How far this copy and, on the leader, the others have come.
+    /// Returns the replication progress of this copy and, if it leads, of the other copies.
     pub fn progress(&self) -> Progress {
         let peers = self.member.status().peers.into_iter().map(|peer| Lag {
             copy: peer.id.into(),
@@ -404,13 +411,14 @@ impl VolumeCopy {
         self.stage == Stage::Halted || self.disk_error().is_some()
     }
 
-    /// Why this copy's disk takes no writes, if it does not.
+    /// Returns why this copy's disk takes no writes, or `None` if it works.
     fn disk_error(&self) -> Option<FileError> {
         let is_log_stuck = self.is_due(self.stalls_from());
         if is_log_stuck && !self.is_log_full {
             return Some(FileError::DiskHangs);
         }
-        // The driver closes a copy whose write fails for any other reason than a lack of space.
+        // A failed write must be due to a lack of space, because the driver closes the copy after
+        // any other failure.
         let has_failed = is_log_stuck || self.checkpoints.has_failed_recently(self.now);
         (has_failed || self.starved_until.is_some()).then_some(FileError::Full)
     }
@@ -419,7 +427,8 @@ impl VolumeCopy {
         time.is_some_and(|time| time <= self.now.mono)
     }
 
-    /// Keeps a time only if the last step has not seen it pass.
+    /// Returns `time` if it is still in the future. A wakeup in the past would make the driver step
+    /// the copy in a busy loop.
     fn future(&self, time: Option<Instant>) -> Option<Instant> {
         time.filter(|time| *time > self.now.mono)
     }
@@ -461,7 +470,8 @@ impl VolumeCopy {
             return;
         }
         match body {
-            // The leader sends the entries again, and the others form the majority until then.
+            // This copy has no room for more entries, so it drops the message. The leader will send
+            // them again, and the other copies can form the majority until then.
             Body::Raft(message) if message.entry_bytes() > 0 && !self.takes_entries() => {}
             Body::Raft(message) => {
                 self.links.end_silence();
@@ -660,8 +670,10 @@ impl VolumeCopy {
     }
 }
 
-/// The batch that replaces a log with a snapshot of all its entries, in a group of one. An empty
-/// log has nothing to revive.
+/// Builds the batch that completes a revival. It replaces the log with a snapshot of all its
+/// entries, in a group whose only voter is the founder.
+///
+/// Returns `None` if the log is empty, because there is then nothing to revive.
 fn revival(log: &Restored, founder: MemberId) -> Option<WalBatch> {
     let last = log
         .entries

@@ -178,8 +178,10 @@ pub trait FileSystem: Debug + Send + Sync {
         Ok((offset < length).then_some(offset..length))
     }
 
-    /// Writes all bytes. It waits only if too many earlier changes are not durable yet. It is atomic
-    /// only up to [`WRITE_BYTES_MAX`](crate::WRITE_BYTES_MAX), so a longer one may fail midway.
+    /// Writes all of `bytes`. The call waits only if too many earlier changes are not durable yet.
+    ///
+    /// A write is atomic only up to [`WRITE_BYTES_MAX`](crate::WRITE_BYTES_MAX), so a longer one
+    /// may fail midway.
     fn write(&self, inode: InodeId, offset: u64, bytes: &[u8]) -> Result<(), FileError>;
 
     fn set_attributes(

@@ -44,7 +44,8 @@ pub trait Backend: Debug + Send + Sync {
     }
 }
 
-/// A file system on a backend. A session must have only one, because it counts the open files.
+/// A file system on a backend. Each session must have only one mount, because the mount counts the
+/// open files and deletes the orphans that it believes unused.
 #[derive(Debug)]
 pub struct Mount<B> {
     backend: B,
@@ -71,7 +72,8 @@ impl<B: Backend> Mount<B> {
         Ok(())
     }
 
-    /// Deletes the orphans that nobody has retained. They cannot be retained anymore.
+    /// Deletes the orphans that nobody has retained. This cannot race with `retain`, which rejects
+    /// an orphan that is not retained already.
     fn release_orphans(&self, tree: &Tree) {
         let unused: Vec<InodeId> = {
             let retained = self.retained.lock();
@@ -115,7 +117,8 @@ impl<B: Backend> FileSystem for Mount<B> {
         let mut repaired = Vec::new();
         loop {
             let pieces = self.backend.tree()?.read(inode, offset, buffer.len())?;
-            // A block that the newer tree still needs was not freed, so it is damaged or missing.
+            // A read can fail because a checkpoint has just freed the block. If the current tree
+            // still needs the block, that was not the cause, so it is damaged or missing.
             if let Some(block) = failed.filter(|block| needs(&pieces, *block)) {
                 if repaired.contains(&block) {
                     return Err(FileError::Damaged);

@@ -22,7 +22,8 @@ use crate::placement::{Demand, NodeState, Observed, Pause, Placement, Report};
 /// The prefix of the annotations that hold the nodes' reports. Each node has its own, so that their
 /// merge patches never conflict.
 const REPORT_PREFIX: &str = "report.coracle.dev/";
-/// Stands in a placement for a node whose name is not known yet. No Node can have this name.
+/// The name that a placement uses for a node that a recovery is renaming, until the new name is
+/// known. No real Node can have this name.
 const RENAMED_NODE: &str = "(recovered)";
 /// The fields of a PersistentVolume that [`ReplicatedVolume::of`] reads.
 const VOLUME: Fields = Fields::Only(&[
@@ -71,8 +72,11 @@ struct NodeReport {
 }
 
 impl ReplicatedVolume {
-    /// Returns `None` for a volume of another driver, and for one whose placement cannot be read.
-    /// Taking that for a new volume would discard its copies.
+    /// Reads a PersistentVolume. Returns `None` if it belongs to another driver, or if its
+    /// placement cannot be read.
+    ///
+    /// An unreadable placement must not be treated as that of a new volume, because the existing
+    /// copies would then be discarded.
     pub fn of(volume: PersistentVolume<'_>) -> Option<Self> {
         let handle = volume.replicated_handle()?.to_owned();
         let annotations = &volume.json()["metadata"]["annotations"];
@@ -97,7 +101,7 @@ impl ReplicatedVolume {
 
     /// Like [`Self::of`], for a stored PersistentVolume.
     pub fn stored(volume: &Object) -> Option<Self> {
-        // Only a local volume has a node, which saves decoding it.
+        // Only a local volume has the node attribute, so this rules one out without decoding it.
         if !volume.attribute(attribute::NODE).is_empty() {
             return None;
         }
@@ -109,8 +113,8 @@ impl ReplicatedVolume {
         (self.placement.writer_node() == Some(node)).then_some(self.placement.epoch)
     }
 
-    /// Returns [`Placement::pause`] according to the reports and the nodes that the caller cannot
-    /// reach. The Nodes' conditions would lag by most of a minute.
+    /// Computes [`Placement::pause`] from the reports, treating the nodes in `unreachable` as not
+    /// ready. It does not use the Nodes' conditions, which would lag by most of a minute.
     pub fn pause(&self, unreachable: &BTreeSet<String>) -> Option<Pause> {
         self.placement.pause(&self.observe(|node| {
             Some(NodeState {
@@ -172,7 +176,7 @@ pub fn placement_annotations(placement: &Placement) -> Value {
 
 /// Returns the merge patch of `metadata.annotations` that stores or withdraws a node's report.
 pub fn report_annotations(node: &str, report: Option<&Report>) -> Value {
-    // A node's name can be longer than an annotation's.
+    // A node's name can be too long for an annotation's key, so the key has a hash of it.
     let digest = blake3::hash(node.as_bytes()).to_hex();
     let key = format!("{REPORT_PREFIX}{}", &digest[..16]);
     let value = report.map(|report| {
@@ -185,12 +189,12 @@ pub fn report_annotations(node: &str, report: Option<&Report>) -> Value {
     json!({key: value})
 }
 
-/// Turns a replicated volume into a new one that no pod can use before its import. This is only for
-/// a restored cluster, which has none of the old copies.
+/// Resets a replicated volume to an empty one, which no pod can use until its files are imported.
+/// This is only for a restored cluster, which has none of the old copies.
 pub fn await_import(volume: &mut Value) {
     forget_placement(volume);
     if let Some(source) = volume["spec"]["csi"].as_object_mut() {
-        // This ends a conversion, whose files the backup has.
+        // If the volume was being converted, this ends the conversion. The backup has its files.
         source.remove("volumeAttributes");
     }
     let annotations = &mut volume["metadata"]["annotations"];
@@ -202,9 +206,11 @@ pub fn await_import(volume: &mut Value) {
     }
 }
 
-/// Lets a volume that has never had a writer start over in a restored cluster, and returns whether
-/// it is one. The backup has no files for it, but its old reports could still earn a lost copy the
-/// first epoch, after which the volume would wait for that copy forever.
+/// Resets the placement of a volume that has never had a writer, in a restored cluster. Returns
+/// whether it did so.
+///
+/// The backup has no files for such a volume. Its old reports could still make a lost copy the
+/// first writer, and the volume would then wait for that copy forever.
 pub fn reset_if_unwritten(volume: &mut Value) -> bool {
     let replicated = ReplicatedVolume::of(PersistentVolume(volume));
     let is_unwritten = replicated.is_some_and(|it| it.placement.epoch == 0);
@@ -237,7 +243,7 @@ pub fn release_node_name(volume: &mut Value, node: &str) -> bool {
     true
 }
 
-/// Returns `None` if the node `from` has no copy.
+/// Returns the placement with the node `from` renamed to `to`, or `None` if that node has no copy.
 fn renamed(placement: &Placement, from: &str, to: &str) -> Option<Placement> {
     placement.copy_on(from)?;
     let mut next = placement.clone();

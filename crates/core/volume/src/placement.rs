@@ -27,14 +27,16 @@ impl fmt::Display for CopyId {
     }
 }
 
-/// A random number that a node draws whenever it creates a copy's files. A copy runs only on the
-/// files that the placement names, so a node that lost them cannot vote or found the group again
-/// under the same [`CopyId`], however old its view of the placement is.
+/// A random number that a node draws whenever it creates a copy's files.
+///
+/// A copy runs only on the files whose number the placement records. A node that has lost them
+/// therefore cannot vote or found the group again under the same [`CopyId`], however old its view
+/// of the placement is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StoreId(pub u64);
 
-/// Names the files of one copy. It must be saved with them and get lost with them, for example as
-/// the name of their directory.
+/// Identifies the files of one copy. It must be stored so that it is lost whenever they are, for
+/// example as the name of their directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Identity {
     pub copy: CopyId,
@@ -57,11 +59,14 @@ pub struct Placement {
     pub epoch: u64,
     /// The copy that writes in `epoch`.
     pub writer: Option<CopyId>,
-    /// With fewer than [`COPIES`] nodes, the one copy that always votes, because two voters fail
-    /// more often than one. `None` if all copies vote.
+    /// The one copy that always votes if there are fewer than [`COPIES`] nodes, or `None` if all
+    /// copies vote.
+    ///
+    /// A majority of two voters needs both, so two voters would be unavailable more often than one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub primary: Option<CopyId>,
-    /// The latest roster that any node has reported. It outlasts the files of that node.
+    /// The latest roster that any node has reported. It is stored here so that it survives the loss
+    /// of that node's files.
     #[serde(default)]
     pub roster: Roster,
 }
@@ -77,7 +82,8 @@ pub struct PlacedCopy {
     /// The copy's files, once its node has created them. It is set only once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreId>,
-    /// The generation since which the copy is to leave the group. Its files stay until it has left.
+    /// The generation in which the copy was told to leave the group, if it was. Its files stay
+    /// until it has left.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving: Option<u64>,
 }
@@ -162,7 +168,8 @@ pub struct Roster {
     pub incarnation: u64,
     /// Counts the rosters of the volume.
     pub version: u64,
-    /// No leader acts on a placement from before this generation any more.
+    /// The generation of the placement that the leader was following. From this roster on, no
+    /// leader acts on an older one.
     pub generation: u64,
     pub voters: Vec<CopyId>,
     pub learners: Vec<CopyId>,
@@ -215,8 +222,11 @@ pub struct Availability {
     pub voters: usize,
     /// How many of those are reachable and have a working disk.
     pub healthy: usize,
-    /// Whether any of the healthy ones has a leader. The roster lags behind a change of the group,
-    /// so a loss in that moment can leave a healthy majority of it without one.
+    /// Whether any healthy voter knows a leader.
+    ///
+    /// The counts alone can mislead, because the roster lags behind a change of the group. If a
+    /// node is lost at that moment, a majority of the roster may be healthy and still unable to
+    /// elect a leader.
     pub has_leader: bool,
 }
 
@@ -246,10 +256,11 @@ pub enum Outage {
 /// A time in which a volume lacks its majority because a node was shut down on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pause {
-    /// That node still votes, and waits for the volume's pods to save their data and exit.
+    /// The node that is shutting down still votes, and waits for the volume's pods to save their
+    /// data and exit.
     Imminent,
-    /// The majority is gone, so no pod starts. One that still runs is left alone, because it could
-    /// not save what it has in memory.
+    /// The majority is gone, so no new pod starts. A pod that still runs is not stopped, because it
+    /// could not save what it has in memory.
     InEffect,
 }
 
@@ -305,7 +316,8 @@ impl Placement {
         self.primary.is_none_or(|primary| primary == id) || self.writer == Some(id)
     }
 
-    /// The writer, if it votes only because it writes.
+    /// Returns the writer if it is not the primary. Such a copy votes only for as long as it
+    /// writes.
     fn secondary_writer(&self) -> Option<CopyId> {
         let primary = self.primary?;
         self.writer.filter(|writer| *writer != primary)
@@ -313,7 +325,8 @@ impl Placement {
 
     /// Returns what a node must do, given all the files that it has of this volume.
     pub fn duty(&self, node: &str, stores: &[Identity]) -> Duty {
-        // Files of a later copy prove that this placement is outdated.
+        // A copy's ID is the generation that added it. Files with a higher ID therefore prove that
+        // this placement is outdated.
         if stores.iter().any(|files| files.copy.0 > self.generation) {
             return Duty::Nothing;
         }

@@ -68,7 +68,8 @@ struct Inode {
     accessed: Timestamp,
     modified: Timestamp,
     changed: Timestamp,
-    /// A snapshot leaves out what follows from the names and blocks.
+    /// The encoding omits `links` and `allocated`, because decoding recomputes them from the names
+    /// and the blocks.
     #[serde(skip)]
     links: u32,
     #[serde(skip)]
@@ -265,7 +266,8 @@ impl Tree {
         self.inodes.get(&id).ok_or(FileError::NotFound)
     }
 
-    /// Returns the inode that has a name, after checking that something could have it.
+    /// Looks up a name. Fails if the directory does not exist or the name is invalid, and returns
+    /// `None` if the name is merely unused.
     fn find(&self, name: &OwnedName) -> Result<Option<InodeId>, FileError> {
         self.parent(name.directory)?;
         check_name(&name.name)?;

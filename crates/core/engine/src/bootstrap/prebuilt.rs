@@ -1,7 +1,9 @@
-//! The state in which a new cluster's leader and controllers come to rest.
+//! A recording of a new cluster's state, after its leader and controllers have created the default
+//! objects.
 //!
-//! It is the same in every cluster that has the default options, this binary's feature level and no
-//! listener, except for two certificates. Such a cluster can start from it without a request.
+//! That state is the same in every cluster that has the default options, this binary's feature
+//! level and no listener, except for two certificates. Such a cluster can start from the recording
+//! instead of creating each object with a request.
 //!
 //! The crate's test `prebuilt` records `prebuilt.tsv` from a real control plane. Each line is one
 //! object: its group, resource, namespace and name, and then its attributes, deferred operations
@@ -24,7 +26,8 @@ pub const PREBUILT_AT: Timestamp = Timestamp::from_secs(1_767_225_600);
 const CA: &str = r#""$CA""#;
 const FRONT_PROXY_CA: &str = r#""$FRONT_PROXY_CA""#;
 
-/// What precedes an object's UID. No object refers to another's.
+/// The text that precedes an object's UID in its body. UIDs can be replaced one by one, because no
+/// object refers to another's.
 const UID_KEY: &str = r#""uid":""#;
 
 static TEXT: &str = include_str!("prebuilt.tsv");
@@ -63,7 +66,8 @@ struct Table {
 }
 
 impl Table {
-    /// A malformed line panics, because the table is compiled into the binary.
+    /// Parses the table. A malformed line is a bug and panics, because the table is compiled into
+    /// the binary.
     fn parse(text: &'static str) -> Self {
         let mut config_maps = Vec::new();
         let mut transactions = Vec::new();

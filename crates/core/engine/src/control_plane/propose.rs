@@ -65,7 +65,8 @@ impl Queue {
         self.waiting.is_empty()
     }
 
-    /// Whether the queue is full, counting the bytes of forwarded transactions.
+    /// Whether the queue is full. `on_their_way` is the size of the forwarded transactions, which
+    /// count toward the same limit.
     fn is_full(&self, on_their_way: usize) -> bool {
         self.waiting.len() >= PENDING_MAX
             || self.bytes.saturating_add(on_their_way) >= PENDING_BYTES_MAX
@@ -92,12 +93,13 @@ impl Queue {
     }
 }
 
-/// An entry of this member that is not applied yet.
+/// A log entry that this member has proposed and has not applied yet.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) origins: Vec<Origin>,
     pub(super) entry: Entry,
-    /// The batch is in the log, where every member learns its outcome.
+    /// Whether the entry has reached the log. If so, forwarding members learn its outcome from
+    /// their own logs.
     appended: bool,
 }
 
@@ -164,6 +166,8 @@ impl ControlPlane {
             if !self.accepted.is_new(term, from, boot, number) {
                 continue;
             }
+            // A transaction with a term comes from a leader's controller. It is valid only on that
+            // leader, so it is never accepted from another member.
             if self.leading != Some(term) || self.is_busy(now) || transaction.term.is_some() {
                 numbers.push(number);
             } else if !self.reserve.admits(&self.view, &transaction) {
@@ -179,7 +183,8 @@ impl ControlPlane {
             }
         }
         decline(from, boot, numbers, out);
-        // The sender admitted the transaction, so its disk has more space and it should lead.
+        // The sender accepted a transaction for which this leader has no space. Its disk must have
+        // more room, so it should lead.
         if lacks_space && self.membership().voters.contains(&from) {
             self.step_raft(now, raft::Input::TransferLead(from), out);
         }

@@ -14,7 +14,7 @@ use super::ControlPlane;
 use crate::feature_level::OWN_PROPOSAL;
 use crate::{Input, Output};
 
-/// How long after the last change has expired the leader proposes the entry.
+/// How long the leader waits after the last change has expired, before it proposes the entry.
 const MARGIN: Duration = Duration::from_secs(1);
 
 /// The leader's timer for trimming the window.
@@ -26,8 +26,11 @@ pub(super) struct Trim {
 }
 
 impl ControlPlane {
-    /// Asks for a snapshot when a large window has expired at once, on any member. The log and the
-    /// previous snapshot then consist mostly of history, and no further writes would compact them.
+    /// Asks for a snapshot if a large watch window has just expired entirely. Every member does
+    /// this.
+    ///
+    /// The log and the previous snapshot then consist mostly of history, and an idle cluster has no
+    /// further writes that would cause a compaction.
     pub(super) fn compact_when_idle(&mut self) {
         if !self.idle.has_become_idle(&self.view) {
             return;

@@ -66,7 +66,8 @@ where
             public_keys: Some(next.public),
             ..ClusterRecord::of(view)
         };
-        // The record's precondition also orders two replacements.
+        // Two concurrent replacements both write the record, so its precondition lets only one
+        // succeed.
         let mut transaction = record.update(view);
         let put = stored::put(KEYS, &next.replacement);
         transaction.writes.push(put);

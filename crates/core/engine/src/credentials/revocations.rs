@@ -1,7 +1,8 @@
 //! The list of revoked users, and the writes that change it.
 //!
-//! Every revocation writes this one object, even that of a member's token or of the keys. So one
-//! precondition on it is enough to fail a write that follows any revocation in the log.
+//! Every revocation writes this one object, even the revocation of a member's token or a
+//! replacement of the keys. A single precondition on the object therefore makes a write fail if any
+//! revocation comes before it in the log.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,7 +22,8 @@ const REVOKED_USERS_MAX: usize = 1000;
 /// The stored list.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub(super) struct Revocations {
-    /// The revision that the last revocation read. It ensures that every write changes the object.
+    /// The revision at which the last revocation was prepared. It makes every write change the
+    /// object, because the store gives an unchanged object no new revision.
     last: u64,
     /// For each user, the last revision whose certificates are revoked.
     users: BTreeMap<String, u64>,
@@ -110,8 +112,10 @@ pub(crate) fn revoke_member(view: &View, member: MemberId, removal: &mut Transac
     }
 }
 
-/// Changes only the metadata of an unreadable list. A new list would accept the revoked users
-/// again, but the preconditions of lagging members must still fail.
+/// Gives an unreadable list a new revision, by changing only its metadata.
+///
+/// Replacing it with a new list would accept the revoked users again. But it must change, so that
+/// writes that lagging members have guarded with its old revision fail.
 fn touch(view: &View, transaction: &mut Transaction) {
     let key = stored::key(REVOCATIONS);
     let Some(object) = view.object(&key) else {

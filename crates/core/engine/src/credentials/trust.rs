@@ -36,7 +36,8 @@ struct AdminToken {
     digest: String,
     /// The token is valid only with the keys of this generation.
     generation: u64,
-    /// [`MemberRecord::identity`], because a restore gives the id 1 to another machine.
+    /// The [`MemberRecord::identity`] of the token's member. The member's ID alone is not enough,
+    /// because a restore gives the ID 1 to another machine.
     member_key: String,
 }
 
@@ -48,8 +49,8 @@ pub struct Trust<K> {
     /// How often the cluster has replaced its keys. It differs from the identity's generation only
     /// on a worker, whose keys are not the cluster's.
     pub key_generation: u64,
-    /// The object that cannot be decoded. If neither can, this is `Keys`, which rejects more
-    /// credentials.
+    /// The object that cannot be decoded, if any. If both are unreadable, this is `Keys`, which
+    /// rejects more credentials.
     pub unreadable: Option<Unreadable>,
     /// The digest of this process's admin token. It is valid without any state, so that an
     /// administrator can inspect and stop a member that finds no majority.
@@ -57,7 +58,7 @@ pub struct Trust<K> {
     /// The members by the digests of their admin tokens.
     administrators: BTreeMap<String, MemberId>,
     revocations: Revocations,
-    /// The precondition that the stored revocations are still these.
+    /// The precondition that the stored revocations have not changed since `revocations` was read.
     unchanged: Precondition,
     /// The last change of the state that this value includes.
     seen: Revision,
@@ -152,8 +153,8 @@ impl<K: Keys> Trust<K> {
         }
     }
 
-    /// Checks a client's credential, and makes its transaction fail after any revocation that this
-    /// value lacks.
+    /// Checks a client's credential, and adds a precondition to its transaction. The transaction
+    /// then fails if the log has a revocation that this value does not include yet.
     pub fn guard(
         &self,
         credential: &Credential,

@@ -14,7 +14,7 @@ use crate::{Input, Output};
 
 /// The most rows that one transaction removes.
 const REMOVED_MAX: usize = 256;
-/// How often the leader tries while a deleted namespace has rows.
+/// How often the leader repeats its check while a deleted namespace still has rows.
 const REMOVE_EVERY: Duration = Duration::from_millis(500);
 
 /// The leader's progress in removing the rows of deleted namespaces.
@@ -41,7 +41,8 @@ impl ControlPlane {
         }
         let seen =
             Some([&NAMESPACES, &KEY_VALUES].map(|resource| self.view().last_change(resource)));
-        // Changes of rows matter only while a deleted namespace has rows.
+        // Guests may write rows constantly, so a change of the rows causes a check only while a
+        // deleted namespace is known to have some.
         let changed = match self.removal.again {
             None => self.removal.seen.map(|seen| seen[0]) != seen.map(|seen| seen[0]),
             Some(again) => self.removal.seen != seen || again <= now.mono,
@@ -62,7 +63,8 @@ impl ControlPlane {
     }
 }
 
-/// Whether deleted namespaces have rows, and a transaction that removes some.
+/// Returns whether any deleted namespace still has rows, and a transaction that removes some of
+/// them. The transaction is `None` while all such namespaces still have pods.
 fn removal(view: &View) -> (bool, Option<Transaction>) {
     let deleted = view
         .list(&NAMESPACES, None)

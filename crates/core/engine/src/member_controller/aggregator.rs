@@ -118,8 +118,8 @@ pub enum SweepCall {
     Send(Box<Request>),
 }
 
-/// Sweeps the aggregated servers while the member leads. It has one key, because one sweep covers
-/// all servers.
+/// The controller that sweeps the aggregated servers while the member leads. It has a single key,
+/// because one sweep covers all servers.
 #[derive(Debug)]
 pub struct Sweeper(pub Arc<ServerOptions>);
 

@@ -27,7 +27,8 @@ use crate::MEMBERS;
 
 /// How soon a failure is retried.
 const RETRY: Duration = Duration::from_mins(5);
-/// How often a wait looks at the wall clock.
+/// How often the controller checks the clocks while it waits for the next pass. One long timer
+/// would be late after the machine has slept.
 const TICK: Duration = Duration::from_secs(30);
 /// The maximum length of a recorded message, in characters. It may quote a worker.
 const MESSAGE_MAX: usize = 1000;
@@ -72,7 +73,8 @@ pub struct SavedBackup {
 pub struct ScheduledBackups {
     id: MemberId,
     name: String,
-    /// The outcome of the last pass. Until the next is due, the directory's disk is left alone.
+    /// The outcome of the last pass. It is remembered so that the backup disk need not be accessed
+    /// until the next pass is due.
     last: Option<FinishedPass>,
 }
 
@@ -96,8 +98,10 @@ struct FinishedPass {
 }
 
 impl FinishedPass {
-    /// The pause ends once either clock has advanced by it. The monotonic one stops while a laptop
-    /// sleeps, and the wall clock may be set back.
+    /// Returns the time until the next pass.
+    ///
+    /// The pause ends once either clock has advanced by its length, because neither is reliable
+    /// alone: the monotonic clock stops while a laptop sleeps, and the wall clock may be set back.
     fn time_until_next(&self, now: Now) -> Duration {
         let by_mono = now.mono.saturating_since(self.ended.mono);
         let by_wall = now.wall.saturating_since(self.ended.wall);
@@ -165,7 +169,8 @@ impl ScheduledBackups {
         })
     }
 
-    /// Records the outcome of the last pass, unless the schedule has it, and goes on to the next.
+    /// Writes the outcome of the last pass to the schedule if it is not there yet, and then begins
+    /// the next pass if that is due.
     fn report(&mut self, context: Context<'_>) -> Next {
         let stored = self.own_schedule(context.view);
         let unreported = stored
@@ -222,7 +227,8 @@ impl ScheduledBackups {
                 Err(error) => this.fail(context, pass, &error),
             });
         }
-        // The failure may have been that of a removal.
+        // No backup is due. But the last failure may have been in removing old backups, so retry
+        // that.
         if pass.progress.failure.is_some() {
             return self.remove_expired(context, pass);
         }
@@ -272,7 +278,8 @@ impl ScheduledBackups {
         })
     }
 
-    /// Ends a pass whose calls have all succeeded. An incomplete backup is a failure nevertheless.
+    /// Ends a pass whose calls have all succeeded. It still records a failure if the newest backup
+    /// is incomplete.
     fn succeed(&mut self, context: Context<'_>, mut pass: Pass) -> Next {
         if pass.files.first().is_some_and(|newest| newest.is_complete) {
             pass.progress.failure = None;

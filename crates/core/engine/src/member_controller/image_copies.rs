@@ -33,8 +33,8 @@ pub use self::unused::{
     Import, ImportTimes, Imports, PluginImages, RemoveUnusedImages, prunable_imports,
 };
 
-/// How long each further node waits before it makes a missing copy, in case the nodes before it
-/// fail.
+/// The delay between one node and the next in making a missing copy. A later node steps in only if
+/// the nodes before it have failed.
 const STAGGER: Duration = Duration::from_secs(30);
 /// The wait after a failure. A transfer may be large, so it is longer than the queue's back-off.
 const RETRY: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ const CONTAINER_INTERVAL: Duration = Duration::from_mins(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalImage {
     pub version: ImageVersion,
-    /// Whether it may have come from a registry.
+    /// Whether the image may have come from a registry.
     pub is_pulled: bool,
 }
 
@@ -60,7 +60,8 @@ pub enum Trigger {
     Pull,
     /// A user has just imported the image on this node.
     Import,
-    /// The node has fetched it, and still has the note of [`ImageTask::NoteFetch`].
+    /// The node has fetched the image from the cluster, and still has the note that
+    /// [`ImageTask::NoteFetch`] wrote.
     Fetch,
 }
 
@@ -75,12 +76,13 @@ pub(super) enum ImageStep {
     Remove,
 }
 
-/// The entry of a canonical name, unless the image is removed.
+/// Returns the cluster's entry for a canonical image name, unless it is marked as removed.
 pub fn listed_image(view: &View, name: &str) -> Option<ClusterImage> {
     ClusterImage::of(view.object(&ClusterImage::key(name))?).filter(|image| !image.is_removed)
 }
 
-/// Compares the image of a canonical name on a node with the list.
+/// Compares a node's image of a canonical name with the cluster's list, and decides what must
+/// change: the list's entry, the node's copy, or nothing.
 pub(super) fn compare_image(
     context: Context<'_>,
     name: &str,
@@ -94,6 +96,7 @@ pub(super) fn compare_image(
         .and_then(|object| ClusterImage::of(object));
     let mut entry = before.clone();
     let recorded = before.as_ref().and_then(|entry| entry.copies.get(node));
+    // The list's record of this node's copy is valid only while the node still has those contents.
     let valid_copy =
         recorded.filter(|copy| local.is_some_and(|local| local.version.checksum == copy.checksum));
     if let Some(entry) = entry.as_mut().filter(|_| valid_copy.is_none()) {
@@ -101,6 +104,8 @@ pub(super) fn compare_image(
     }
     if let Some(LocalImage { version, is_pulled }) = local {
         let is_wasm = version.architecture.is_none();
+        // A container image that appears without an import or a fetch was put into Docker Engine by
+        // a user. A copy that is recorded as a user's is not removed with the cluster's image.
         let is_users = !is_wasm && matches!(trigger, Trigger::Watch | Trigger::Pull);
         let copy = ImageCopy {
             checksum: version.checksum.clone(),
@@ -109,11 +114,14 @@ pub(super) fn compare_image(
         let is_same = before
             .as_ref()
             .is_some_and(|entry| entry.version.checksum == version.checksum);
+        // Docker Engine holds many unrelated images, so one enters the list only when a pod needs
+        // it.
         let may_enter = is_wasm || trigger == Trigger::Pull;
         // A worker must not choose what other nodes run.
         let is_worker = workers(context.view).iter().any(|worker| worker == node);
-        // The node's own record distinguishes a new build from an outdated copy. Without one, only
-        // the dates can.
+        // Decide whether the node's image is a new version for the whole cluster, or just an
+        // outdated copy. If the list records another checksum for this node, the image was replaced
+        // here, so it is new. If the list has no record for this node, only the dates can tell.
         let is_new = match &before {
             _ if is_worker => false,
             _ if trigger == Trigger::Import => true,
@@ -243,7 +251,8 @@ pub struct ImageCall {
 #[derive(Debug)]
 pub struct ImageCopies {
     node: String,
-    /// For each entry, its last revision and since when it has had too few copies.
+    /// For each entry, the revision at its last reconcile, and since when this node has been
+    /// waiting to fetch it.
     seen: LookupMap<ObjectKey, (Revision, Option<Instant>)>,
 }
 
@@ -339,7 +348,8 @@ impl MemberController for ImageCopies {
             let is_held = entry.is_some_and(|entry| entry.holders().any(|it| it == self.node));
             wake = match before {
                 Some((revision, _)) => revision != object.revision(),
-                // The node had this image at its start, or the import has woken its containers.
+                // This is the first reconcile of the entry. If the node holds the image, it either
+                // had it at its start, or the import has already woken the waiting containers.
                 // Waking looks at all pods, so a start must not do it for every image.
                 None => is_container || !is_held,
             };

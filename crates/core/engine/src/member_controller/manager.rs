@@ -18,7 +18,8 @@ pub(super) const RUNNING_MAX: usize = 32;
 /// The maximum backoff is short, because no watch fires when a disk starts working again.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), BACKOFF_MAX);
-/// A key is paused while its reconcile runs. This duration is effectively forever.
+/// How long a key is paused while its reconcile runs. This is effectively forever, and the end of
+/// the reconcile lifts the pause.
 const WHILE_RUNNING: Duration = Duration::from_hours(24 * 365);
 
 /// The reason for a step.
@@ -46,7 +47,7 @@ pub enum Job<Call> {
 /// A job for a key. The driver must return its result exactly once.
 #[derive(Debug)]
 pub struct Output<Call> {
-    /// The key, which has no other job meanwhile.
+    /// The key that is being reconciled. It gets no other job until this one has finished.
     pub key: ObjectKey,
     pub job: Job<Call>,
     /// The span of the reconcile.

@@ -1,8 +1,8 @@
 //! Deletes a node's pending pods that only other nodes can run, so that their controllers create
 //! them again.
 //!
-//! The scheduler learns the kind of a registry's image from the first pull, and that pod is bound
-//! by then.
+//! The scheduler learns which runtime a registry's image needs only from the first pull. By then,
+//! the pod that caused the pull is already bound, possibly to a node without that runtime.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use super::{Context, MemberController, Requeue, Step, deletion_of, ready_nodes};
 
 /// The pause between two deletions or two searches.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The interval between periodic searches. A binding may arrive after the change that would have
-/// prevented it.
+/// The interval between periodic searches. The watches alone could miss a pod, because its binding
+/// may arrive after the change that makes it misplaced.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The kinds that replace a deleted pod on any node.
 const REPLACING_KINDS: [&str; 4] = ["Job", "ReplicaSet", "ReplicationController", "StatefulSet"];

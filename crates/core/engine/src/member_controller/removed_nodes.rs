@@ -85,8 +85,8 @@ impl RemovedNodes {
         }
     }
 
-    /// Whether a current member has the node's name, as after a restore on a machine of the old
-    /// name. It takes over the Node and its pods.
+    /// Whether a current member has the node's name, for example after a restore on a machine with
+    /// the old name. That member takes over the Node and its pods, so they must not be deleted.
     fn has_member(&self, view: &View, node: &str) -> bool {
         // A member without a listening address does not write its name into the list.
         let is_removed =
@@ -156,7 +156,8 @@ fn delete(
     let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": object.metadata().uid}});
     let request = Request::new(Method::Delete, path, UserInfo::admin(USER)).json(options);
     Next::request(request, move |this, context, response| {
-        // Another member was faster, or the name belongs to a successor.
+        // A 404 or 409 is not a failure. Either another member deleted the object first, or the
+        // name now belongs to a new object.
         let refusal = response
             .failure()
             .filter(|status| !matches!(status.code, 404 | 409));

@@ -1,5 +1,5 @@
-//! Starts a stopped Deployment for a connection that this member holds. The write passes the API,
-//! so admission applies.
+//! Scales a Deployment up from zero when this member is holding a connection for it. The write goes
+//! through the API server, so admission applies.
 
 use coracle_api::annotations::scale_to_zero::{COMPONENT, Scaled};
 use coracle_api::events::{EventRecord, EventType};

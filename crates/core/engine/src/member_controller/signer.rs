@@ -42,8 +42,8 @@ impl Requested {
     pub const IP: u64 = 7;
 }
 
-/// A certificate that the driver signs. It answers with the PEM in base64, or with the reason of
-/// its failure.
+/// A certificate for the driver to sign. The driver returns the certificate as base64-encoded PEM,
+/// or the reason why it failed.
 #[derive(Debug)]
 pub struct Issue {
     /// The request, in DER.

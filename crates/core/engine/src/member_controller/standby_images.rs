@@ -25,14 +25,15 @@ use super::{
 
 /// The most images that a node keeps for the pods of other nodes.
 const STANDBY_IMAGES_MAX: usize = 100;
-/// A node keeps one container image for each such part of its memory, in bytes. Protecting an image
-/// takes a sleeping container, for which the Engine runs a process of about 10 MiB.
+/// The bytes of memory that a node must have for each container image that it keeps. Protecting an
+/// image takes a sleeping container, for which Docker Engine runs a process of about 10 MiB.
 const MEMORY_PER_CONTAINER_IMAGE: i64 = 128 << 20;
 /// The pause between two passes, each of which reads the pods of all members.
 const PAUSE: Duration = Duration::from_secs(2);
 /// How often the node looks for removed images. Docker Engine does not report them.
 const INTERVAL: Duration = Duration::from_mins(1);
-/// The wait after a failed pull doubles from [`INTERVAL`] to this, because registries limit pulls.
+/// The longest wait after a failed pull. The wait starts at [`INTERVAL`] and doubles, because
+/// registries limit the rate of pulls.
 const RETRY_MAX: Duration = Duration::from_mins(30);
 
 /// An image of a pod that could fail over to this node.
@@ -76,8 +77,8 @@ impl StandbyImage {
             _ => return None,
         };
         let policy = PullPolicy::of(Some(container.image_pull_policy()), container.image());
-        // A registry may have an unrelated image under the name of one that was built on a machine,
-        // or into a host program.
+        // Pull only an image that the pod itself got from a registry. If it was built on a machine
+        // or compiled into a host program, a registry may have an unrelated image of the same name.
         let is_from_registry = match runtime {
             RuntimeKind::Container => status.image_id().contains('@'),
             _ => container.image().contains('/'),
@@ -112,7 +113,8 @@ impl StandbyImage {
     }
 }
 
-/// A node lets a pod use a private image only if it has pulled it with that pod's login.
+/// Identifies a standby image. The logins are part of the key, because a node lets a pod use a
+/// private image only if it has pulled the image with that pod's login.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ImageKey {
     name: String,
@@ -160,7 +162,7 @@ impl Wanted {
 pub enum StandbyCall {
     /// Protects exactly these images from removal, and answers with the names of the missing ones.
     Keep(Vec<StandbyImage>),
-    /// Gets an image, and answers with no names.
+    /// Fetches an image. The result is an empty set.
     Fetch(Box<StandbyImage>),
 }
 
@@ -235,8 +237,11 @@ impl StandbyImages {
         Some(wanted)
     }
 
-    /// Returns the controller that could need a pod's images on this node. Plugins are left out: a
-    /// host may have thousands, and other members serve their images.
+    /// Returns the controller that might create a successor of this pod on this node, and would
+    /// then need the pod's images here.
+    ///
+    /// Plugins are left out, because a host may have thousands, and other members serve their
+    /// images.
     fn creator_of_successor<'a>(&self, view: &'a View, pod: &'a Object) -> Option<&'a Object> {
         let owner = pod.metadata().controller()?;
         let phase = pod.attribute("status.phase");
@@ -247,7 +252,8 @@ impl StandbyImages {
         {
             return None;
         }
-        // Between a CronJob's runs, nothing else protects its images, even where it ran last.
+        // A CronJob counts even if its pod has finished or ran on this node, because nothing else
+        // protects its images between runs.
         let workload = view.workload_of(pod);
         if workload.key().resource == CRON_JOBS {
             return Some(workload);

@@ -1,8 +1,8 @@
 //! Tells a node's driver about the placement of each replicated volume, and publishes the report of
 //! the node's copy.
 //!
-//! The view may be outdated or empty, so every deletion rests on a fact that stays true: see
-//! [`CopyCall::may_delete`].
+//! The view may be outdated or empty, so a copy's files are deleted only for a reason that no later
+//! view can reverse: see [`CopyCall::may_delete`].
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,8 @@ pub struct HistoryPoint {
 
 impl HistoryPoint {
     fn of(view: &View) -> Self {
-        // The first incarnation of every cluster has the same name, but this namespace has a UID.
+        // The first incarnation has the same name in every cluster, so the UID of the default
+        // namespace is added to tell clusters apart.
         let namespace = view.object(&ObjectKey::new(NAMESPACES, "", "default"));
         let cluster = namespace.and_then(|namespace| namespace.metadata().uid.as_ref());
         let cluster = cluster.map_or("", Uid::as_str);
@@ -69,7 +70,7 @@ pub struct PlacedVolume {
     pub spec: Option<KeptSpec>,
     /// The full members that run the placement's nodes, by the node's name.
     pub members: BTreeMap<String, MemberId>,
-    /// The report of this node that the API has.
+    /// This node's report, as it is currently stored in the PersistentVolume.
     pub report: Option<Report>,
 }
 
@@ -86,8 +87,9 @@ impl CopyCall {
     /// Returns whether the files of a copy can never be needed again. They belong to the volume
     /// `uid`, whose placement listed them at the point `listed`.
     pub fn may_delete(&self, uid: &Uid, files: Identity, listed: &HistoryPoint) -> bool {
-        // An earlier view may not have the volume yet. A restored or recovered cluster may have
-        // forgotten it, and these files may be all that is left.
+        // The volume's absence proves nothing in a view from before it was listed, or in a restored
+        // or recovered cluster that may have forgotten it. In the latter case, these files may be
+        // all that is left.
         if self.at.history != listed.history || self.at.revision < listed.revision {
             return false;
         }
@@ -172,7 +174,8 @@ impl MemberController for VolumeCopies {
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self> {
         let object = context.view.object(key);
         if let Some(request) = object.and_then(|object| self.adoption(object)) {
-            // After a success, the watch brings the next reconcile forward.
+            // Always schedule a retry. If the request succeeds, the watch triggers the next
+            // reconcile sooner.
             return Step::request(request, |_, _, _| Step::end(Requeue::Retry));
         }
         let uid = object.and_then(|object| object.metadata().uid.clone());

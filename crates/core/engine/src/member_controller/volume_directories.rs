@@ -66,9 +66,11 @@ pub struct VolumeDirectories {
 }
 
 impl VolumeDirectories {
-    /// The call that finds the directory of a volume, for a member that asks for its files. `None`
-    /// if the volume is not on this node. The view must be current, because a former node may still
-    /// have outdated files.
+    /// Returns the call that finds a volume's directory, or `None` if the volume is not on this
+    /// node. It is used when another member asks for the volume's files.
+    ///
+    /// The view must be current, because a node that the volume has left may still have outdated
+    /// files.
     pub fn find(&self, view: &View, name: &str) -> Option<DirectoryCall> {
         let value = view.typed::<Value>(&ObjectKey::new(PERSISTENT_VOLUMES, "", name))?;
         let volume = PersistentVolume(&value);
@@ -87,8 +89,8 @@ impl VolumeDirectories {
     }
 }
 
-/// The path in a volume's annotation, if it ends in `tail`. A client may edit the annotation, and
-/// the node may remove or send the directory that it names.
+/// Returns the path in a volume's annotation, but only if it ends in `tail`. A client can edit the
+/// annotation, and must not be able to make the node remove or send an arbitrary directory.
 fn recorded_path(volume: &Value, tail: &Path) -> Option<PathBuf> {
     let recorded = volume["metadata"]["annotations"][DIRECTORY].as_str()?;
     Some(PathBuf::from(recorded)).filter(|path| path.ends_with(tail))

@@ -74,7 +74,8 @@ pub struct VolumeMoves {
 #[derive(Debug)]
 struct Progress {
     move_spec: Move,
-    /// The pods that could be using the old directory. Later pods cannot mount it.
+    /// The pods that existed when the move began, and so could be using the old directory. Later
+    /// pods cannot mount it.
     pods: BTreeSet<Uid>,
     is_staged: bool,
     /// The path of the installed directory.
@@ -330,7 +331,8 @@ fn source_node(volume: &Object, move_spec: &Move) -> String {
 
 /// Returns the reason why a move cannot start, if any.
 fn refusal(view: &View, volume: &Object, move_spec: &Move, pods: &[Arc<Object>]) -> Option<String> {
-    // A restored cluster gets all that its backup holds, whatever becomes of the claim afterward.
+    // The import after a cluster restore is never refused. The cluster must get everything that its
+    // backup holds, even if the claim is being deleted.
     if move_spec.id == replicated::RESTORED_ID {
         return None;
     }

@@ -1,7 +1,8 @@
 //! Decides when a node purges the files that it has kept of deleted and replaced claims.
 //!
-//! A node keeps all such files at first, so this is the only place that destroys them unasked. It
-//! needs no majority to free a disk.
+//! When a claim is deleted or replaced, its node always keeps the files. This controller is the
+//! only code that destroys them without being asked. It can free a full disk even if the cluster
+//! has no majority.
 
 pub(super) mod inventory;
 
@@ -49,8 +50,10 @@ pub fn kept_files_of(volume: &Object, claim: Option<&Object>) -> KeptFiles {
     }
 }
 
-/// Returns a test for the files that an unfinished restore reads or has replaced. The restore
-/// itself may be what fills the disk, and they may be all that is left if it fails.
+/// Returns a predicate for the kept files that an unfinished restore is reading or has replaced.
+///
+/// They must not be purged. The restore itself may be what fills the disk, and if it fails, they
+/// may be all that is left.
 pub fn is_needed_by_restore(view: &View) -> impl Fn(&KeptFiles) -> bool + use<> {
     let mut sources = BTreeSet::new();
     let mut targets = BTreeSet::new();
@@ -65,7 +68,8 @@ pub fn is_needed_by_restore(view: &View) -> impl Fn(&KeptFiles) -> bool + use<> 
     move |files| sources.contains(&files.id) || targets.contains(&files.volume)
 }
 
-/// Returns a test for the kept files of a node that are only a second copy of what a volume has.
+/// Returns a predicate for the kept files of a node that only duplicate what a volume has. They can
+/// be purged without losing data.
 fn is_redundant(view: &View, node: &str) -> impl Fn(&KeptFiles) -> bool + use<> {
     let mut restored = BTreeSet::new();
     let mut moved = BTreeSet::new();
@@ -77,7 +81,8 @@ fn is_redundant(view: &View, node: &str) -> impl Fn(&KeptFiles) -> bool + use<> 
             if request.to == node {
                 read_here.insert(request.id);
             } else {
-                // That node reads its own copy of the files, and this one needs room for the result.
+                // The restore runs on another node, which reads its own copy of the kept files.
+                // This node may need the space for its copy of the restored volume.
                 restored.insert(request.id);
             }
         }
@@ -139,8 +144,11 @@ pub fn nodes_to_fill(view: &View, volume: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns whether no volume has, receives or is about to release a directory on a node. That
-/// happens if the node was away during a deletion or two moves. The view must be current.
+/// Returns whether a directory on a node is orphaned: no volume uses it, is moving into it, or is
+/// about to release it.
+///
+/// This happens if the node was away while the volume was deleted, or was moved twice. The view
+/// must be current.
 pub fn is_orphaned(view: &View, node: &str, directory: &KeptFiles) -> bool {
     let key = ObjectKey::new(PERSISTENT_VOLUMES, "", &directory.volume);
     let Some(value) = view.typed::<Value>(&key) else {
@@ -149,7 +157,8 @@ pub fn is_orphaned(view: &View, node: &str, directory: &KeptFiles) -> bool {
     let volume = PersistentVolume(&value);
     let former = value["metadata"]["annotations"][MOVED_FROM].as_str();
     let users = [volume.local_node(), volume.converting_from(), former];
-    // A restore may give the directory back to its own volume.
+    // An incoming move will use the directory, so it is not an orphan. The exception is a restore
+    // from this very directory, which must remain available as its source.
     let receives_others = volume
         .pending_move()
         .is_some_and(|request| request.to == node && request.id != directory.id);
@@ -161,7 +170,8 @@ pub fn is_orphaned(view: &View, node: &str, directory: &KeptFiles) -> bool {
 pub struct StoredFiles {
     pub path: PathBuf,
     pub files: KeptFiles,
-    /// Whether they can be restored. Otherwise a restore or an interrupted purge has left this.
+    /// Whether the files can be restored. If not, they were left behind by a restore or an
+    /// interrupted purge.
     pub is_complete: bool,
     /// Whether their file system is below an eviction threshold.
     pub is_disk_low: bool,
@@ -206,9 +216,10 @@ struct Purge {
 #[derive(Debug)]
 pub struct VolumeRetention {
     node: String,
-    /// When this process first found each of them expired.
+    /// When this process first found each set of kept files to be expired, by its path.
     expired: BTreeMap<PathBuf, Instant>,
-    /// Those that could not be purged in this round, and must not hold up the others.
+    /// The paths that could not be purged in this round. They are skipped, so that they do not hold
+    /// up the others.
     failed: BTreeSet<PathBuf>,
 }
 
@@ -243,7 +254,8 @@ impl VolumeRetention {
         }
     }
 
-    /// The key that the driver wants at its start, after it has kept files, and while a disk is low.
+    /// The controller's only key. The driver enqueues it at its start, after it has kept new files,
+    /// and while a disk is low on space.
     pub fn key() -> ObjectKey {
         ClusterSettings::key()
     }
@@ -332,7 +344,8 @@ impl VolumeRetention {
         })
     }
 
-    /// Logs a purge that came before its time, and returns its Event.
+    /// Logs a purge that happened before the retention period was over, and returns the request for
+    /// its Event.
     fn report(&self, purge: &Purge, now: Now) -> Option<Request> {
         let cause = match purge.cause {
             Cause::Leftover | Cause::Expired => return None,
@@ -364,7 +377,8 @@ fn namespace_of(stored: &StoredFiles) -> &str {
     stored.files.namespace()
 }
 
-/// What a namespace keeps on a low disk. The one with the greatest charge loses its files first.
+/// How much a namespace keeps on this node. If the disk is low, the namespace with the greatest
+/// charge loses its files first. Exceeding the storage quota counts for more than any size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Charge {
     exceeds_quota: bool,
@@ -389,8 +403,8 @@ fn charges<'a>(view: &View, stored: &'a [StoredFiles]) -> BTreeMap<&'a str, Char
     charges
 }
 
-/// If the node keeps too many volumes, returns the namespace with the most, so that it cannot push
-/// out those of the others.
+/// If the node keeps too many volumes, returns the namespace with the most. Its files are purged
+/// first, so that one namespace cannot push out the files of the others.
 fn crowded_namespace(stored: &[StoredFiles]) -> Option<&str> {
     if stored.len() <= KEPT_MAX {
         return None;

@@ -23,9 +23,10 @@ pub const FAKE_CAPACITY: Capacity = Capacity {
 };
 /// A fake node's ephemeral storage in bytes. Many charts request some, so it has a terabyte.
 const FAKE_STORAGE: (&str, u64) = ("ephemeral-storage", 1 << 40);
-/// While this many requests and starts are in flight, new fake nodes and their new pods wait. A
-/// starting pod uses many times the memory of an idle one, and a full control loop queue would lose
-/// heartbeats.
+/// The number of requests and pod starts in flight at which new fake nodes and their new pods wait.
+///
+/// A starting pod uses many times the memory of an idle one, and heartbeats would be lost if the
+/// control loop's queue filled up.
 const IN_FLIGHT_MAX: usize = 256;
 
 /// The waiting fake nodes and pods, and the work in flight that they are waiting for.
@@ -38,9 +39,10 @@ pub(super) struct Adoption {
     pub(super) starts: usize,
     /// Changed Nodes without an agent, which may be fake ones.
     candidates: BTreeSet<Arc<str>>,
-    /// When the fake ones among them get their next heartbeat.
+    /// When the fake nodes among `candidates` get their next heartbeat.
     next_heartbeat: Instant,
-    /// New pods of fake nodes that wait for [`IN_FLIGHT_MAX`], and their order.
+    /// The new pods of fake nodes that wait because [`IN_FLIGHT_MAX`] is reached. `held_order` has
+    /// them in the order of their arrival.
     held: BTreeSet<ObjectKey>,
     held_order: VecDeque<ObjectKey>,
     /// The revision of the last scan of the Nodes.
@@ -61,18 +63,18 @@ impl Adoption {
         self.requests + self.starts < IN_FLIGHT_MAX
     }
 
-    /// Whether a waiting node has room.
+    /// Whether a node is waiting for an agent, and there is capacity to start one.
     pub(super) fn can_adopt(&self) -> bool {
         self.has_capacity() && !self.candidates.is_empty()
     }
 
-    /// Whether a waiting node or pod has room.
+    /// Whether a node or a pod is waiting, and there is capacity to start it.
     pub(super) fn can_start(&self) -> bool {
         self.can_adopt() || (self.has_capacity() && !self.held_order.is_empty())
     }
 
-    /// Whether a tick is needed. Only a tick resets `starts`, and the agents that would cause one
-    /// may be gone.
+    /// Whether the set must ask for a tick. Only a tick resets `starts`, and the agents whose
+    /// timers would cause one may have been removed.
     pub(super) fn needs_tick(&self) -> bool {
         self.starts > 0 || self.can_adopt()
     }
@@ -136,8 +138,10 @@ impl NodeSet {
             .push((node.name, NodeSetOutput::Left(node.addresses)));
     }
 
-    /// Whether the event is about a pod that must wait for capacity. A listing never adds waiting
-    /// pods, because an agent terminates the pods that a listing omits.
+    /// Returns whether to withhold an event from a fake node, because its pod must wait for
+    /// capacity.
+    ///
+    /// A listing never makes a pod wait, because an agent terminates the pods that a listing omits.
     pub(super) fn holds_back(&mut self, node: &str, event: &WatchEvent, is_listing: bool) -> bool {
         let Some(pod) = pod_of(event).filter(|_| self.is_fake(node)) else {
             return false;
@@ -232,8 +236,8 @@ impl NodeSet {
     }
 }
 
-/// Whether a fake node's annotation was removed, which is how a test simulates its failure. The
-/// annotation may already be back in `view`.
+/// Whether a fake node's annotation was removed, which is how a test simulates the node's failure.
+/// A removal does not count if the annotation is already back in `view`.
 pub(super) fn has_lost_mark(node: &Object, view: &View) -> bool {
     !is_marked_fake(node)
         && view

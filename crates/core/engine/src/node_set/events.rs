@@ -23,8 +23,8 @@ const IN_FLIGHT_MAX: usize = 64;
 const BURST: u32 = 2_000;
 const REFILL_MILLIS: u64 = 40;
 
-/// Sheds Events under load, since a pod's three Events cost more than the pod itself. Each type has
-/// its own token bucket, so that starting pods cannot crowd out warnings.
+/// Drops Events under load, because a pod's three Events cost more than the pod itself. Each Event
+/// type has its own token bucket, so that starting pods cannot crowd out warnings.
 #[derive(Debug, Default)]
 pub(super) struct EventBudget {
     buckets: BTreeMap<EventType, TokenBucket<BURST, REFILL_MILLIS>>,
@@ -44,7 +44,7 @@ impl EventBudget {
     }
 }
 
-/// The Event of a write.
+/// Identifies the Event that a write is for.
 #[derive(Clone, Debug)]
 pub(super) struct EventName {
     /// The Event's namespace and name.

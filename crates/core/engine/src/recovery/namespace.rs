@@ -22,8 +22,10 @@ pub enum Existing {
     /// The restore fails before it has written anything, and names what differs.
     #[default]
     Refuse,
-    /// It stays as it is, and only what is missing is restored. The restore fails before it has
-    /// written anything if an interrupted one has left claims or workloads half replaced.
+    /// The existing data stays as it is, and only what is missing is restored.
+    ///
+    /// The restore still fails, before it has written anything, if an interrupted restore has left
+    /// claims or workloads half replaced.
     Keep,
     /// The backup's version replaces it. That includes the files of claims.
     Replace,
@@ -69,13 +71,14 @@ pub enum Contents {
     Missing(String),
 }
 
-/// What the cluster has today in the place of a saved key.
+/// How the cluster's current value of a key-value key compares with the one in the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PresentValue {
     Same,
     Other,
     Absent,
-    /// The value is absent or another, and its ServiceAccount will not exist after the restore.
+    /// The value is absent or different, but cannot be written, because its ServiceAccount will not
+    /// exist after the restore.
     WithoutAccount,
 }
 
@@ -83,17 +86,21 @@ pub enum PresentValue {
 #[derive(Debug, Default)]
 pub struct Plan {
     pub existing: Existing,
-    /// Begins with the namespace, and includes new claims.
+    /// The objects to write. The first is the namespace, and new claims are included.
     objects: Vec<ObjectStep>,
     /// The claims that get files.
     pub claims: Vec<ClaimStep>,
     pub images: Vec<SavedImage>,
-    /// What exists and may differ. It has a step only if it is to be replaced.
+    /// Descriptions of what already exists and may differ from the backup. The plan has steps for
+    /// these only with [`Existing::Replace`].
     pub conflicts: BTreeSet<String>,
     /// Whether the conflicts include images or the files of claims.
     pub files_differ: bool,
-    /// What an earlier restore has left half replaced, and this one would not finish. Nothing may be
-    /// written unless it is empty: the claims could be from different times, or a workload stopped.
+    /// The objects that an earlier restore has left half replaced, and that this one would not
+    /// finish.
+    ///
+    /// Nothing may be written unless this is empty. Otherwise the claims could end up with files
+    /// from different times, or a workload could stay stopped.
     pub unfinished: BTreeSet<String>,
     /// What is needed, but not in the backup.
     pub missing: BTreeSet<String>,
@@ -118,9 +125,9 @@ pub enum Action {
 #[derive(Debug)]
 pub struct ClaimStep {
     pub saved: SavedClaim,
-    /// Today's volume, or null.
+    /// The claim's current PersistentVolume, or null.
     pub volume: Value,
-    /// Whether the claim has files today.
+    /// Whether the claim currently has files, which the restore will replace.
     pub replaces_files: bool,
 }
 
@@ -139,8 +146,10 @@ impl Plan {
         steps
     }
 
-    /// Returns the writes that keep the present version of the workloads away from the restored files,
-    /// because that version is often what has damaged them. They come before any files are replaced.
+    /// Returns the writes that must be made before any files are replaced.
+    ///
+    /// They keep the present version of the workloads away from the restored files, because that
+    /// version is often what damaged the files in the first place.
     pub fn holds(&self, saved_at: &str) -> Vec<ObjectStep> {
         if self.claims.is_empty() {
             return Vec::new();
@@ -197,7 +206,8 @@ impl Plan {
         });
     }
 
-    /// Adds a claim. `present` is the claim that has its name today, and `volume` is bound to that.
+    /// Adds a claim. `present` is the claim that currently has its name, and `volume` is the
+    /// PersistentVolume that is bound to `present`.
     pub fn add_claim(
         &mut self,
         saved: &SavedClaim,

@@ -24,7 +24,8 @@ pub(super) type Step = ControlFlow<Result<Result<Applied, Refused>, Status>, Wai
 /// A transaction in flight. Each step yields a [`Wait`] or the final result.
 #[derive(Debug)]
 pub struct Proposal {
-    /// A copy for the next leader.
+    /// A copy of the transaction, to offer to the next leader. It is `None` if there are no
+    /// retries.
     retry: Option<Transaction>,
     leaders_tried: usize,
     until: Instant,

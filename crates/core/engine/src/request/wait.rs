@@ -19,8 +19,8 @@ pub enum Wait {
         /// The deadline, after which the wait fails with [`Interrupted::TimedOut`].
         until: Instant,
     },
-    /// Submit all before waiting for the first, so that they share entries and their fsync. Resume
-    /// with [`Waited::SubmittedAll`].
+    /// Submit all transactions before waiting for the first outcome, so that they share log entries
+    /// and syncs. Resume with [`Waited::SubmittedAll`].
     SubmitAll {
         transactions: Vec<Transaction>,
         /// The deadline, after which the waits fail with [`Interrupted::TimedOut`].
@@ -95,8 +95,8 @@ impl Interrupted {
     }
 }
 
-/// 503 with `Retry-After`. It promises that nothing was written, and client-go sends the request
-/// again.
+/// Builds a 503 response with `Retry-After`. That status promises that nothing was written, so
+/// client-go sends the request again.
 pub fn unavailable(message: &str) -> Status {
     let mut status = Status::failure(503, Some(Reason::ServiceUnavailable), message);
     status.details = Some(StatusDetails {
@@ -106,8 +106,8 @@ pub fn unavailable(message: &str) -> Status {
     status
 }
 
-/// The error of a member without a majority. It has no `Retry-After`, because clients that retried
-/// would keep their users waiting.
+/// Builds the error of a member without a majority. It has no `Retry-After`, because a client that
+/// retried would only keep its user waiting.
 pub(super) fn refused(loss: &QuorumLoss) -> Status {
     let message = format!(
         "{loss}; until then this member changes nothing, and shows its last state to kubectl alone"

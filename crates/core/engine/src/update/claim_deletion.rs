@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
 
-/// The attempts under concurrent writes to the claim and its volume.
+/// How many attempts are made if other clients keep writing to the claim or its volume.
 const ATTEMPTS: u32 = 10;
 
 /// Makes a claim and its volume ordinary objects again, in one transaction.
@@ -33,7 +33,8 @@ impl CancelDeletion {
             .object(&self.claim)
             .ok_or_else(|| self.refusal("it is gone"))?;
         let volume = ObjectKey::new(PERSISTENT_VOLUMES, "", claim.attribute(attribute::VOLUME));
-        // A claim can name any volume.
+        // A claim's author can name any volume, so the volume counts only if it refers back to the
+        // claim.
         let volume = view
             .object(&volume)
             .filter(|volume| storage::claim_of(volume).as_ref() == Some(&self.claim))
@@ -59,6 +60,8 @@ impl CancelDeletion {
         if view.object(&namespace).is_none_or(|it| it.is_terminating()) {
             return Err(self.refusal("its namespace is being deleted"));
         }
+        // If all owners are gone or terminating, the garbage collector would delete the claim
+        // again.
         let owners = &claim.metadata().owner_references;
         let mut present = owners.iter().filter_map(|owner| view.by_uid(&owner.uid));
         if !owners.is_empty() && present.all(|owner| owner.is_terminating()) {

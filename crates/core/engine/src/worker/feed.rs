@@ -1,7 +1,8 @@
 //! Selects the objects that a full member sends to a worker. They are the same kinds that a
 //! kubelet, kube-proxy and a network plugin read.
 //!
-//! No field that a worker can write takes part in the selection.
+//! The selection depends on no field that a worker can write, so a worker cannot gain access to
+//! more objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,8 +33,8 @@ use crate::node_set::node_feed::{references, with_volumes};
 use crate::{MEMBERS, MemberRecord, Wants, cluster_record};
 
 pub(super) const NODE_NAME: &str = "spec.nodeName";
-/// The attribute that lists a ServiceAccount's permitted interfaces on a worker, which cannot see
-/// roles.
+/// The attribute in which a worker is told the interfaces that a ServiceAccount may use. The worker
+/// cannot work them out itself, because it gets no roles.
 const GRANTED: &str = "grantedInterfaces";
 
 /// The resources that every worker sees.

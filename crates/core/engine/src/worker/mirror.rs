@@ -63,8 +63,8 @@ pub struct Links<'a> {
 pub struct Attempt {
     /// The member to open a stream to; `None` while the worker may follow none.
     pub member: Option<MemberId>,
-    /// The recovered members that the worker refuses to follow, because its own cluster has
-    /// outlived their recovery. It is empty unless that set has changed.
+    /// The recovered members that the worker refuses to follow, because its own cluster still had a
+    /// majority after their recovery. They are listed only when this set changes.
     pub rejected: Vec<MemberId>,
 }
 
@@ -96,8 +96,8 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    /// Creates the mirror of a starting worker. Without saved objects, it merely waits longer for
-    /// its pods.
+    /// Creates the mirror of a starting worker. Without saved objects, the worker learns of its
+    /// pods only when the first batch arrives.
     pub fn new(now: Now, id: MemberId, saved: Option<SavedObjects>, upstreams: Upstreams) -> Self {
         let mut store = Store::new(StoreOptions {
             window_bytes: KEPT_BYTES_MAX,
@@ -190,7 +190,8 @@ impl Mirror {
             return None;
         }
         let mut silent: Vec<MemberId> = peer_table.full_members().collect();
-        // If every member is connected and none sends objects, report them all.
+        // Name the members that could not be followed. If all could be, and none has sent objects,
+        // name them all.
         if self.candidates.len() != silent.len() {
             silent.retain(|id| !self.candidates.contains(id));
         }
@@ -205,7 +206,8 @@ impl Mirror {
             peer_table,
             connected,
         } = links;
-        // A worker without objects has no cluster to be taken from.
+        // Incarnations matter only to protect a worker from being taken away from its cluster. A
+        // worker without objects has no cluster yet, so it may follow any member.
         let has_objects = has_state(&self.view());
         peer_table
             .full_members()

@@ -246,7 +246,8 @@ fn pod<'a>(
     is_same.then_some(pod).ok_or_else(|| changed(pod.key()))
 }
 
-/// Whether a value is an object without other fields. In a patch, `null` would delete a whole map.
+/// Whether a value is an object that has no fields other than `fields`. It must be an object,
+/// because a `null` in a patch would delete the whole map.
 fn has_only(value: &Value, fields: &[&str]) -> bool {
     value
         .as_object()
@@ -264,8 +265,8 @@ fn is_registration(ranges: &Ranges, node: &str, body: &Value) -> bool {
             return false;
         };
         let shared = (network.to_bits() ^ ranges.pod_network.to_bits()).leading_zeros();
-        // The API server reserves only whole ranges for their node. Any other could overlap the
-        // range of another node.
+        // The API server reserves a range for its node only if it is aligned and at least as large
+        // as a node's usual range. Any other could overlap the range of another node.
         let is_complete =
             prefix <= NODE_PREFIX && network.to_bits().trailing_zeros() + u32::from(prefix) >= 32;
         is_complete && prefix >= ranges.pod_prefix && shared >= ranges.pod_prefix.into()
@@ -429,7 +430,8 @@ pub fn is_own_pod(view: &View, node: &str, pod: &Uid) -> bool {
 /// Whether a pod of the node names the image of a canonical name.
 pub fn needs_image(view: &View, node: &str, name: &str) -> bool {
     let key = ClusterImage::key(name);
-    // Decoding is what takes the time, and the pod that needs the image is usually still pending.
+    // Check the pending pods first. Decoding pods is slow, and the pod that needs the image is
+    // usually still pending.
     let mut pods: Vec<_> = view.indexed(&PODS, NODE_NAME, node).collect();
     pods.order_by_key(|pod| pod.attribute("status.phase") != "Pending");
     pods.into_iter().any(|pod| needs_of(pod).contains(&key))

@@ -1,7 +1,8 @@
 //! Which full members a worker may follow.
 //!
-//! A recovery keeps the workers, so they must find the survivor. But the recovered machine may only
-//! have been cut off, and must not take the workers from a cluster that still runs.
+//! Workers stay members after a recovery, so they must switch to the recovered member. But that
+//! machine may only have been cut off from a cluster that is still running, and must not take that
+//! cluster's workers away.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,16 +27,19 @@ pub(super) struct Reached {
 pub(super) struct Choice {
     /// Any of these may send the objects.
     pub(super) members: Vec<MemberId>,
-    /// The recovered members that the worker would follow, had its own cluster not outlived their
-    /// recovery.
+    /// The recovered members that the worker refuses to follow, because its own cluster still had a
+    /// majority after their recovery.
     pub(super) rejected: Vec<MemberId>,
 }
 
 /// A worker's record of recovered members, which it keeps on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Upstreams {
-    /// The incarnations that existed while the worker's own cluster had a majority. That majority
-    /// was not lost, so a later silence may only mean that its machines are switched off.
+    /// The incarnations of the recovered members that the worker saw while its own cluster still
+    /// had a majority.
+    ///
+    /// Such a recovery did not replace a lost cluster, so the worker never follows it. If its own
+    /// cluster falls silent later, the machines may only be switched off.
     outlived: BTreeMap<MemberId, String>,
 }
 

@@ -15,10 +15,11 @@ use super::window::{FRAGMENT_BYTES_MAX, FRAGMENT_BYTES_MIN};
 /// The size of the fixed fields.
 const HEAD_BYTES: usize = 7;
 
-/// Names a sequence of messages, of which only one is unfinished at a time.
+/// Identifies a lane, which carries the messages of one group and one class of traffic. A lane
+/// finishes one message before it begins the next.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LaneId {
-    /// At most 255 bytes.
+    /// The name of the Raft group, which has at most 255 bytes.
     pub(super) group: Arc<str>,
     pub(super) class: u8,
 }
@@ -105,7 +106,7 @@ impl Assembler {
         }
     }
 
-    /// Returns the message that a fragment completes.
+    /// Adds a fragment, and returns the whole message if this was its last fragment.
     pub fn add(&mut self, fragment: &Fragment) -> Result<Option<Bytes>, InvalidFragment> {
         let missing = fragment.bytes.len().saturating_add(fragment.rest);
         let mut message = match self.unfinished.remove(&fragment.lane) {

@@ -12,13 +12,13 @@ use super::fragment::{Fragment, LaneId};
 use super::window::{FRAGMENT_BYTES_MAX, Window};
 use super::{Parts, Position, Traffic};
 
-/// The queued bytes of one lane from which its further messages are dropped.
+/// Once a lane has queued this many bytes, its further messages are dropped.
 const LANE_BYTES_MAX: usize = 64 << 20;
-/// The queued bytes of all lanes from which large messages are dropped. Small ones are dropped from
-/// twice as many, so busy groups leave room for heartbeats.
+/// Once all lanes together have queued this many bytes, large messages are dropped. Small ones are
+/// accepted up to twice this limit, so that busy groups leave room for heartbeats.
 pub(super) const OUTBOX_BYTES_MAX: usize = 128 << 20;
-/// How many of a lane's latest messages a new one is compared with. It exceeds the responses to one
-/// request.
+/// How many of a lane's latest messages are searched for a duplicate of a new one. This is more
+/// than the number of responses that one request causes.
 const COMPARED_MESSAGES: usize = 128;
 
 /// The sending side of a connection. After a message or an acknowledgment, the driver sends what
@@ -28,7 +28,7 @@ pub struct Outbox {
     /// The lanes that have messages, in the order of their turns.
     urgent: VecDeque<Lane>,
     paced: VecDeque<Lane>,
-    /// The length of all messages that have not left completely.
+    /// The total length of the messages that have not been sent completely.
     bytes: usize,
     window: Window,
 }
@@ -44,7 +44,7 @@ struct Lane {
 struct Queued {
     traffic: Traffic,
     bytes: Parts,
-    /// How many of the bytes have left.
+    /// How many bytes of the message have been sent.
     sent: usize,
 }
 
@@ -106,7 +106,8 @@ impl Outbox {
         let message = lane.messages.front_mut()?;
         let length = message.bytes.length();
         let mut end = length.min(message.sent + self.window.fragment_bytes());
-        // The head of a long message leaves alone, so that no data is copied to join it.
+        // The head of a long message gets a fragment of its own, because a fragment that spans the
+        // head and the data would have to be copied.
         if end < length && message.sent < message.bytes.head.len() {
             end = end.min(message.bytes.head.len());
         }
@@ -134,8 +135,10 @@ impl Outbox {
         self.window.acknowledge(now);
     }
 
-    /// Drops the appends that begin with committed entries which the follower already has.
-    /// They remain when a snapshot has overtaken them, and would hold up the entries after it.
+    /// Drops the queued appends that begin with committed entries which the follower already has.
+    ///
+    /// Such appends are left over when a snapshot has overtaken them. Sending them would only delay
+    /// the entries that the follower still needs.
     fn skip_to(&mut self, group: &str, committed: Position) {
         let is_obsolete = |old: Position| {
             old.to == committed.to && old.term == committed.term && old.after < committed.after
@@ -166,8 +169,10 @@ fn find_or_add(lanes: &mut VecDeque<Lane>, group: &str, class: u8) -> usize {
 }
 
 impl Lane {
-    /// Drops the entries that a leader sends again if it continues from `new`, and returns their
-    /// size. The follower would reject them, possibly after they have occupied the link for minutes.
+    /// Drops the queued appends that `new` supersedes, and returns their size.
+    ///
+    /// A leader that goes back to an earlier position sends the later entries again. The follower
+    /// would reject the old appends, possibly after they have occupied the link for minutes.
     fn rewind(&mut self, new: Position) -> usize {
         let is_replaced =
             |old: Position| old.to == new.to && (old.term != new.term || old.after >= new.after);
@@ -188,8 +193,10 @@ impl Lane {
         dropped
     }
 
-    /// Whether a message only repeats one that is still here. Senders cannot tell a slow link from
-    /// a loss, and their retries would fill it: a leader repeats its probe at every heartbeat.
+    /// Whether a message only repeats one that is still queued.
+    ///
+    /// A sender cannot tell a slow link from a lost message, so its retries would fill the link.
+    /// For example, a leader repeats its probe at every heartbeat.
     fn has(&self, traffic: Traffic, message: &Parts) -> bool {
         let mut latest = self.messages.iter().rev().take(COMPARED_MESSAGES);
         match traffic {

@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-/// A message in two buffers. The receiver gets their concatenation.
+/// An encoded message in two buffers, so that a large payload need not be copied behind its header.
+/// The receiver gets their concatenation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parts {
     pub head: Bytes,
@@ -20,7 +21,7 @@ impl Parts {
         self.slice(0..self.length())
     }
 
-    /// Copies only a range that spans both buffers.
+    /// Returns a range of the message. The bytes are copied only if the range spans both buffers.
     pub(super) fn slice(&self, range: Range<usize>) -> Bytes {
         let boundary = self.head.len();
         if range.end <= boundary {

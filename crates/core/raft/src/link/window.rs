@@ -16,9 +16,11 @@ const PERIOD: Duration = Duration::from_millis(400);
 const WINDOW_BYTES_MIN: usize = 16 << 10;
 /// A window has several fragments, so that the link stays busy while one is acknowledged.
 const FRAGMENTS_PER_WINDOW: usize = 4;
-/// A large window needs no more acknowledgments than this, and each costs both sides a wake-up.
+/// How many acknowledgments are requested per window once it is large. More would gain nothing, and
+/// each costs both sides a wake-up.
 const ACKNOWLEDGMENTS_PER_WINDOW: usize = 16;
-/// The most bytes between two requests for one. The receiver pauses at each to send its messages.
+/// The most bytes between two requests for an acknowledgment. The receiver pauses at each request
+/// to send its own messages.
 const UNREQUESTED_BYTES_MAX: usize = 1 << 20;
 /// The range of the sizes into which messages are split.
 pub(super) const FRAGMENT_BYTES_MIN: usize = WINDOW_BYTES_MIN / FRAGMENTS_PER_WINDOW;
@@ -26,8 +28,8 @@ pub(super) const FRAGMENT_BYTES_MAX: usize = 60 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Window {
-    /// The bytes since the last request for an acknowledgment. They never close the window, because
-    /// nothing would open it again.
+    /// The bytes sent since the last request for an acknowledgment. They do not count against the
+    /// window: no acknowledgment is due for them, so nothing would open it again.
     unrequested: usize,
     /// The bytes that each outstanding acknowledgment covers, and their sum.
     awaited: VecDeque<usize>,
@@ -59,8 +61,8 @@ impl Window {
         (self.delivered / FRAGMENTS_PER_WINDOW).clamp(FRAGMENT_BYTES_MIN, FRAGMENT_BYTES_MAX)
     }
 
-    /// Records a fragment, and returns whether it must be acknowledged. Short ones share an
-    /// acknowledgment, so that most small writes cost no additional packet.
+    /// Records a sent fragment, and returns whether it must be acknowledged. Short fragments share
+    /// an acknowledgment, so that most small writes cost no additional packet.
     pub(super) fn send(&mut self, bytes: usize) -> bool {
         self.unrequested += bytes;
         let interval = self.delivered / ACKNOWLEDGMENTS_PER_WINDOW;

@@ -34,8 +34,11 @@ impl Member {
         self.membership().is_decided_by(self.config.id)
     }
 
-    /// Returns when the next tick that has an effect is due. All earlier ticks then run together.
-    /// The result is within the shortest election timeout, so other deadlines are checked too.
+    /// Returns when the next tick that has an effect is due, so that the driver can sleep through
+    /// the ticks before it. They all run together at that time.
+    ///
+    /// The result is never further away than the shortest election timeout, so the member's other
+    /// deadlines are checked at least that often.
     pub(super) fn next_due(&self) -> Instant {
         let raft = &self.node.raft;
         let elapsed = raft.election_elapsed;
@@ -122,9 +125,9 @@ impl Member {
         acted
     }
 
-    /// Handles the exit of the leader's process by skipping the rest of the election timeout and
-    /// campaigning within one heartbeat. A random delay keeps the followers from campaigning at
-    /// once.
+    /// Campaigns within one heartbeat if the process that has exited was the leader's, instead of
+    /// waiting for the election timeout. A random delay keeps the followers from all campaigning at
+    /// the same moment.
     pub(super) fn gone(&mut self, member: super::MemberId) {
         let raft = &mut self.node.raft;
         if raft.leader_id != member.0 || member == self.config.id || !raft.promotable() {
@@ -139,9 +142,11 @@ impl Member {
         raft.set_randomized_election_timeout(self.drawn);
     }
 
+    /// Draws a random election timeout, which grows while elections keep failing.
+    ///
     /// A vote takes a round trip and two syncs. If a loaded machine needs longer than the timeout
-    /// for those, every election is overtaken by the next. So the timeout grows from the third on,
-    /// while a single split vote costs nothing extra.
+    /// for those, every election is overtaken by the next. The timeout therefore doubles from the
+    /// third term without a leader on. A single split vote causes no extra delay.
     pub(super) fn draw_election_timeout(&mut self) {
         let (low, high) = self.config.election_ticks();
         let ticks = low + self.rng.below((high - low) as u64) as usize;

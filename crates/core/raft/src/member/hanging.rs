@@ -32,9 +32,11 @@ impl Member {
         }
     }
 
-    /// Lets heartbeat responses go out without waiting for entries to be persisted, because they
-    /// only promise the term. Otherwise, one slow sync would depose the leader. A member whose disk
-    /// hangs still stops responding.
+    /// Lets heartbeat responses go out without waiting for entries to be persisted. Otherwise, one
+    /// slow sync would depose the leader.
+    ///
+    /// This is safe once the term is durable, because a heartbeat response promises nothing else.
+    /// If the disk hangs, the responses wait like any other message, so the member falls silent.
     pub(super) fn send_heartbeat_responses_early(&mut self, now: Now) {
         let term_is_unpersisted = self
             .persisting

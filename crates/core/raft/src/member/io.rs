@@ -133,9 +133,10 @@ pub enum Input {
     /// This member's leadership may be stale because it may have slept. It steps down if there are
     /// other voters.
     GiveUpLead,
-    /// Skips a random number of terms, if this member is the only voter and does not lead yet. If
-    /// its log was put back to an earlier state, it would otherwise lead in the same term twice, and
-    /// its learners could not tell the new entries from the forgotten ones.
+    /// Skips a random number of terms, if this member is the only voter and does not lead yet.
+    ///
+    /// The member's log may have been restored to an earlier state. It would then lead a term for
+    /// the second time, and its learners could not tell the new entries from the forgotten ones.
     SkipTerms,
     /// Requests a linearizable read, which sees everything that was committed before the request.
     ReadIndex(ReadId),

@@ -1,7 +1,8 @@
-//! Recognizes logs that were put back to an earlier state, as by a restore of their directory.
+//! Recognizes a log that was rolled back, for example because its directory was restored from a
+//! backup.
 //!
 //! Raft assumes that no member forgets anything. A leader never sends acknowledged entries again,
-//! and a follower never compares committed ones, so neither would notice.
+//! and a follower never compares committed ones, so neither would notice a rollback.
 
 use raft::eraftpb::{self, MessageType};
 
@@ -10,8 +11,8 @@ use super::{Member, Message};
 /// The most terms that [`super::Input::SkipTerms`] skips.
 const SKIPPED_TERMS: u64 = 1 << 24;
 
-/// What a leader's message proves about the two logs. Neither can happen while all members keep
-/// what they have synced.
+/// A disagreement between this member's log and the leader's, as proved by a message from the
+/// leader. Neither kind can occur while all members keep what they have synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogMismatch {
     /// This member lacks entries that it has acknowledged.
@@ -21,7 +22,7 @@ pub enum LogMismatch {
 }
 
 impl Member {
-    /// Compares this member's log with what a message says about its sender's.
+    /// Checks whether a message proves that this member's log or its sender's has been rolled back.
     pub fn mismatch(&self, Message(m): &Message) -> Option<LogMismatch> {
         let log = &self.node.raft.raft_log;
         match m.get_msg_type() {
@@ -46,11 +47,13 @@ impl Member {
         }
     }
 
-    /// Checks that a log with this entry can also hold all committed ones. A term of zero is unknown.
+    /// Checks whether the sender's entry with this index and term contradicts the entries that this
+    /// member has committed. A term of zero means that the term is unknown, and proves nothing.
     fn divergence(&self, index: u64, term: u64) -> Option<LogMismatch> {
         let log = &self.node.raft.raft_log;
         let committed_term = log.term(log.committed).ok()?;
-        // Terms never decrease along a log, which also says something about compacted entries.
+        // Terms never decrease along a log. An entry after the commit index must therefore have at
+        // least the committed term, and a compacted entry at most that term.
         let fits = match log.term(index) {
             _ if index > log.committed => term >= committed_term,
             Ok(0) | Err(_) => term <= committed_term,
@@ -59,13 +62,16 @@ impl Member {
         (term != 0 && !fits).then_some(LogMismatch::Diverged)
     }
 
-    /// Adds the term of the entry that a heartbeat commits, in a field that the raft crate ignores.
-    /// A log that was put back may have an overwritten entry at that index.
+    /// Adds the term of the committed entry to a heartbeat, in a field that the raft crate ignores.
+    ///
+    /// A follower whose log was rolled back may hold a different entry at that index. The term lets
+    /// it notice this before it commits the wrong entry.
     pub(super) fn identify_commit(&self, m: &mut eraftpb::Message) {
         if m.get_msg_type() == MessageType::MsgHeartbeat {
             match self.node.raft.raft_log.term(m.commit) {
-                // The entry is compacted. The receiver advances with the next append or snapshot.
-                // The outbox still needs the index, so it moves to another unused field.
+                // The entry is compacted, so its term is unknown and the heartbeat must commit
+                // nothing. The receiver advances with the next append or snapshot instead. The
+                // outbox still needs the index, so it moves to another unused field.
                 Ok(0) | Err(_) => m.index = std::mem::take(&mut m.commit),
                 Ok(term) => m.log_term = term,
             }

@@ -40,7 +40,8 @@ impl Member {
         self.quiescence.standing.is_some()
     }
 
-    /// The duration of two quorum checks, after which a leader has noticed every lost link.
+    /// Returns how long the group needs to settle after a link change. This is the duration of two
+    /// quorum checks, after which a leader has noticed every lost link.
     fn settling(&self) -> Duration {
         QUORUM_WAIT.max(self.config.election.0) * 2
     }
@@ -80,10 +81,13 @@ impl Member {
     }
 
     fn quiesce(&mut self, now: Now) {
-        // The leader waits twice as long as its followers, so they accept its mark.
+        // The leader waits twice as long as its followers. They have therefore settled by the time
+        // that its last heartbeat arrives, and accept it as the last one.
         let is_settled = now.mono >= self.quiescence.links_changed + self.settling() * 2;
         let is_heartbeat =
             |(_, message): (_, &Message)| message.0.get_msg_type() == MessageType::MsgHeartbeat;
+        // The mark travels on a regular heartbeat, so the leader can only become quiescent in a
+        // step that sends heartbeats and nothing else.
         if !is_settled
             || self.sent().next().is_none()
             || !self.sent().all(is_heartbeat)

@@ -125,8 +125,9 @@ impl Member {
     /// member that restarts without a majority applies only what it knows to be committed, so it
     /// would lack an idle group's last entry, however old that is.
     ///
-    /// Heartbeats and elections provide the steps for this. A group that quiesces has no such steps,
-    /// and a single member commits its whole log when it starts.
+    /// This needs no timer, because heartbeats and elections step the member often enough. A group
+    /// that quiesces has neither, and is skipped. So is a single member, which commits its whole
+    /// log when it starts.
     pub(super) fn persist_idle_commit(&mut self, now: Now) {
         if self.hard_state == self.written || self.config.quiesce || self.is_alone() {
             self.commit_unwritten_since = None;
@@ -157,7 +158,8 @@ impl Member {
         before.is_joint() && *index > self.written.commit
     }
 
-    /// Asks the driver to write a batch to the log. It reports the returned ID once that is durable.
+    /// Asks the driver to write a batch to the log. Returns the ID that the driver will report once
+    /// the batch is durable.
     pub(super) fn request_persist(&mut self, batch: WalBatch) -> PersistId {
         let id = self.next_persist;
         self.next_persist = PersistId(id.0 + 1);

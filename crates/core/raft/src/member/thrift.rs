@@ -1,8 +1,10 @@
 //! Saves messages and syncs for the entries of [`super::Input::ProposeThriftily`].
 //!
-//! Followers learn of their commit from the next append or heartbeat. And once the majority is
-//! ahead of a voter, its next small appends are merged, like in "thrifty" Paxos. Both only delay
-//! messages, which a network may do anyway, so safety does not depend on this module.
+//! There are two savings. Followers are not told of a commit until the next append or heartbeat.
+//! And if a voter lags behind the majority anyway, its next small appends are held back and merged
+//! into one, as in "thrifty" Paxos.
+//!
+//! Both only delay messages, which a network may do too, so safety does not depend on this module.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,16 +16,19 @@ use raft::eraftpb::{self, MessageType};
 
 use super::{Member, MemberId, Message, Output, ProposalId};
 
-/// How long an append waits for further entries. If another voter fails, a commit waits this long.
+/// How long an append is held back to collect further entries. If another voter fails during that
+/// time, a commit is delayed by this much.
 const DEFERRAL_TIME_MAX: Duration = Duration::from_millis(10);
-/// The size from which an append does not wait, because its data costs more than its sync.
+/// The size from which an append is sent at once. Merging saves a sync, which matters little next
+/// to writing this much data.
 const DEFERRED_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Thrift {
     /// The indexes of the latest consecutive entries that were proposed thriftily.
     entries: Range<u64>,
-    /// There is only one, so the other voters can still form a majority.
+    /// The append that is being held back. Only one voter's append is held at a time, so that the
+    /// other voters can still form a majority.
     deferred: Option<Deferred>,
 }
 
@@ -64,7 +69,8 @@ impl Member {
         self.thrift.entries.end = self.node.raft.raft_log.last_index() + 1;
     }
 
-    /// Whether this member keeps leading, and has proposed all uncommitted entries thriftily.
+    /// Whether messages may be saved now. This member must be a leader that is not handing over,
+    /// and all uncommitted entries must have been proposed thriftily.
     pub(super) fn is_thrifty(&self) -> bool {
         let raft = &self.node.raft;
         self.is_leader()
@@ -125,8 +131,9 @@ impl Member {
             && receiver.is_some_and(|receiver| receiver.state == ProgressState::Replicate)
     }
 
-    /// Whether the other voters have committed an entry that this one has not acknowledged. A
-    /// learner does not count, because it may be the only other member with the data.
+    /// Whether `member` is a voter that has not yet acknowledged an entry that the other voters
+    /// have committed. A learner's appends are never held back, because it may be the only other
+    /// member with the data.
     fn is_outpaced(&self, member: MemberId) -> bool {
         let raft = &self.node.raft;
         let progress = raft.prs().get(member.0);

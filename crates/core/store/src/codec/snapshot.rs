@@ -194,8 +194,8 @@ fn read_window(input: &mut &[u8], root: &mut Root) -> Result<Window, WireError> 
             .map(|_| undo(input, root, &floors))
             .collect::<Result<_, _>>()?;
         undone.push(Undone { time, changed });
-        // Revisions in the window are consecutive. Only a bump leaves a gap, and it empties the
-        // window.
+        // Revisions in the window are consecutive. Only `Store::bump` skips revisions, and it
+        // empties the window.
         root.revision = Revision(
             revision
                 .0

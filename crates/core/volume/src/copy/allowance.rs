@@ -1,7 +1,8 @@
 //! Keeps a copy within the memory and the disk space that its node has left for it.
 //!
-//! A copy starts to free memory long before it has used its allowance. Each allowance is what the
-//! other copies leave, so the largest holders are the first to reach their thresholds.
+//! A copy starts to free memory long before it has used its allowance. Its allowance is whatever
+//! the node's other copies leave unused, so the copies that hold the most memory are the first to
+//! reach their thresholds.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use coracle_base::Instant;
 use super::VolumeCopy;
 use super::checkpoints::FAILURE_TIME;
 
-/// How long a change waits for disk space before the copy reports that it is stalled. That moves
-/// pods, so a shortage that a checkpoint ends must not cause it.
+/// How long a change waits for disk space before the copy reports that it is stalled. That report
+/// moves pods, so a shortage that the next checkpoint will end must not cause it.
 const SPACE_WAIT: Duration = Duration::from_secs(10);
 
 /// What a copy may use of its node. With the default, only its [`Limits`](super::Limits) apply.
@@ -19,8 +20,10 @@ const SPACE_WAIT: Duration = Duration::from_secs(10);
 pub struct Allowance {
     /// The limit on [`VolumeCopy::memory_bytes`]. One change or message may exceed it.
     pub memory_bytes: usize,
-    /// Whether the disk has room only for the changes that were already accepted. The writer then
-    /// takes nothing but deletions, which could not overtake a write that is stuck in the log.
+    /// Whether the disk has room only for the changes that were already accepted.
+    ///
+    /// The writer then accepts only deletions. If it accepted a write that got stuck in the log,
+    /// the deletions that would free space could not overtake it.
     pub is_disk_short: bool,
 }
 
@@ -47,12 +50,14 @@ impl VolumeCopy {
     pub fn memory_bytes(&self) -> usize {
         let log = self.member.log_bytes().max(self.checkpoints.backlog());
         let changes = log + self.writer.pending_bytes();
-        // Those of the buffers that are in use hold these same changes.
+        // The buffers that are in use hold these same changes, so take the larger number instead of
+        // the sum.
         changes.max(self.buffers.bytes()) + self.duplicated_bytes()
     }
 
-    /// Whether this copy's work may use the node's reserve of disk space. Entries and snapshots
-    /// from other nodes would only use it up.
+    /// Whether this copy may use the node's reserve of disk space. It may if it is the writer or is
+    /// freeing space. Any other copy would only fill the reserve with entries and snapshots from
+    /// other nodes.
     pub fn may_use_reserve(&self) -> bool {
         self.writer.session_id().is_some() || self.reclaim.is_active()
     }
@@ -67,6 +72,10 @@ impl VolumeCopy {
         self.checkpoints.backlog() + self.duplicated_bytes()
     }
 
+    /// Whether to take a checkpoint early.
+    ///
+    /// This is the first of three thresholds: a checkpoint starts at a third of the allowance, the
+    /// writer waits at two thirds, and entries from the leader are dropped at the full allowance.
     pub(super) fn must_free_memory(&self) -> bool {
         self.applied_bytes() > self.allowance.memory_bytes / 3
     }
@@ -80,14 +89,15 @@ impl VolumeCopy {
         self.applied_bytes() + self.persisting_bytes() <= self.allowance.memory_bytes
     }
 
-    /// How many bytes of the entries before a new checkpoint stay, for a copy that lags.
+    /// Returns how many bytes of the entries before a new checkpoint to keep, so that a copy that
+    /// lags can catch up without a snapshot.
     pub(super) fn tail_bytes_max(&self) -> usize {
         if self.placement.copies.len() == 1 || self.must_reclaim_tail() {
             0
         } else if self.member.is_leader() {
             self.allowance.memory_bytes / 4
         } else {
-            // They are of use only after an election.
+            // A follower keeps fewer entries, because it needs them only if it becomes the leader.
             self.allowance.memory_bytes / 16
         }
     }

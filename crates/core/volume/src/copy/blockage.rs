@@ -1,5 +1,7 @@
-//! Notices that the writer cannot commit, whatever the cause. Every copy may look healthy and have
-//! a leader all the while, for example if only the large messages are lost.
+//! Notices that the writer cannot commit, whatever the cause.
+//!
+//! This can happen while every copy looks healthy and has a leader, for example if a link loses
+//! only large messages.
 
 use std::ops::Range;
 
@@ -10,9 +12,10 @@ use super::VolumeCopy;
 /// What the writer has waited for since its last progress.
 #[derive(Debug, Default)]
 pub(super) struct Blockage {
-    /// Since when changes have been pending. A program that never syncs has no request that fails.
+    /// Since when changes have been waiting to commit. This detects a blockage even if the program
+    /// never syncs, and so has no request that could time out.
     pending_since: Option<Instant>,
-    /// From the start of the first request that timed out to the end of the last.
+    /// The period from the start of the first request that timed out to the end of the last.
     timeouts: Option<Range<Instant>>,
 }
 
@@ -26,7 +29,8 @@ impl Blockage {
         self.timeouts.get_or_insert(request).end = end;
     }
 
-    /// A majority has responded, which does not show that it takes changes too.
+    /// Forgets the timeouts, because a majority has confirmed a read. `pending_since` stays,
+    /// because a successful read does not show that changes can commit too.
     pub(super) fn confirmed(&mut self) {
         self.timeouts = None;
     }
@@ -59,7 +63,8 @@ impl VolumeCopy {
         Some(self.blockage.pending_since? + self.limits.blocking_time)
     }
 
-    /// If nobody tries again, no success will show that the trouble is over.
+    /// Returns when past timeouts stop counting as a blockage. They must expire, because if no
+    /// further request is made, no success would ever clear them.
     fn timeouts_expire(&self) -> Option<Instant> {
         Some(self.blockage.timeouts.as_ref()?.end + self.limits.blocking_time * 2)
     }

@@ -1,5 +1,7 @@
-//! Uses the memory of full batches again. A checkpoint frees many at once, so the allocator would
-//! return them to the system, and each page of the next ones would cost a page fault.
+//! Reuses the memory of large log entries.
+//!
+//! A checkpoint frees many entries at once, so the allocator would return their memory to the
+//! system. Each page of the following entries would then cost a page fault.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,14 +12,15 @@ use coracle_base::Instant;
 use super::state::Command;
 use crate::Change;
 
-/// A smaller entry is left to the allocator.
+/// The size from which an entry gets a reused buffer. Smaller entries are left to the allocator.
 const BUFFER_BYTES_MIN: usize = 128 << 10;
-/// More than the start of an entry takes.
+/// An upper bound on the encoded size of the command that starts an entry.
 const COMMAND_BYTES: usize = 32;
-/// How long the buffers stay after the last use of one.
+/// How long the buffers are kept after the last large entry was encoded.
 const KEEP_TIME: Duration = Duration::from_secs(1);
 
-/// The latest large entries, oldest first. They grow only while the oldest is still in use.
+/// The buffers of the latest large entries, oldest first. A new buffer is added only if the oldest
+/// is still in use, and replaces it otherwise.
 #[derive(Debug, Default)]
 pub(super) struct Buffers {
     entries: VecDeque<Bytes>,
@@ -56,7 +59,8 @@ impl Buffers {
         self.bytes -= unused.len();
         let mut unused = unused.try_into_mut().ok()?;
         unused.clear();
-        // Nothing would count the rest of a much larger buffer.
+        // The memory accounting sees only an entry's length, so the spare capacity of a much larger
+        // buffer would go uncounted.
         let fits = (size..size + size / 8).contains(&unused.capacity());
         fits.then(|| unused.into())
     }

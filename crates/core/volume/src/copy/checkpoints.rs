@@ -16,16 +16,19 @@ use crate::Tree;
 const ENTRY_OVERHEAD: usize = 128;
 /// The time before a failed checkpoint is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long a failed write keeps the copy stalled. The next attempt falls within it.
+/// How long a copy counts as stalled after a failed write. This is longer than [`RETRY_DELAY`], so
+/// the copy stays stalled while its retries fail.
 pub(super) const FAILURE_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct Checkpoints {
     /// The latest checkpoint. The committed and the working tree use only its blocks.
     stable: Snapshot,
-    /// The same checkpoint, if this copy has taken it since it started.
+    /// The latest checkpoint as the base for an increment. It is `None` unless this copy has taken
+    /// that checkpoint itself since it started.
     base: Option<Base>,
-    /// The index and the data of the entries that were applied since then, and their size.
+    /// The index and the data of each entry that was applied after `stable`. `backlog` is their
+    /// total size.
     entries: VecDeque<(u64, Bytes)>,
     backlog: usize,
     applied_at: Instant,
@@ -155,7 +158,8 @@ impl VolumeCopy {
         }
     }
 
-    /// When the volume counts as idle. A copy that receives a snapshot needs the log after it.
+    /// Returns when the volume will count as idle, so that its log can be freed. It never does
+    /// while a snapshot is being sent, because the receiver needs the log after that snapshot.
     fn idle_at(&self) -> Option<Instant> {
         let idle = self.checkpoints.applied_at + self.limits.idle_time;
         (!self.transfers.is_sending()).then_some(idle)
@@ -197,7 +201,10 @@ impl VolumeCopy {
         }
     }
 
-    /// Frees blocks, but only while no task makes others that no tree refers to yet.
+    /// Starts a task that deletes the blocks that no tree needs.
+    ///
+    /// It waits while a checkpoint or a transfer is making blocks that no tree refers to yet, and
+    /// while a restart would still need the previous checkpoint.
     fn collect_garbage(&mut self) {
         let own = &self.checkpoints;
         if !own.has_garbage

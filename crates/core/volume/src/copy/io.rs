@@ -12,8 +12,11 @@ use crate::{Block, FileError, OpenError, Tree};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WaitId(pub u64);
 
-/// One writer's turn. It is the index of the log entry that started it, so later sessions of an
-/// incarnation have higher IDs. It means nothing to another [`VolumeCopy`](super::VolumeCopy).
+/// Identifies a session, which is the period in which one writer may change the volume.
+///
+/// The ID is the index of the log entry that started the session, so later sessions of an
+/// incarnation have higher IDs. It is valid only for the [`VolumeCopy`](super::VolumeCopy) that
+/// returned it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 

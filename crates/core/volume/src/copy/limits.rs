@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-/// The size at which a batch of changes is proposed without waiting for more. Only a whole batch
-/// counts as progress, so the slowest link must carry several within the blocking time.
+/// The size at which a batch of changes is proposed without waiting for more.
+///
+/// A blocked call sees progress only when a whole batch commits, so the slowest link must carry
+/// several batches within [`BLOCKING_TIME_MAX`].
 const BATCH_BYTES: usize = 256 << 10;
 /// The limit on a writer's uncommitted changes. It is below Raft's limit on uncommitted entries.
 const PENDING_BYTES_MAX: usize = 16 << 20;
@@ -22,7 +24,8 @@ const IDLE_TIME: Duration = Duration::from_secs(30);
 /// The time between two checks of all blocks.
 const SCRUB_INTERVAL: Duration = Duration::from_hours(24);
 
-/// The limits of a copy. Nodes use the default, and simulations use small values that they reach.
+/// The limits of a copy. Nodes use the defaults. Simulations use small values, so that a short run
+/// reaches them.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// The size at which a batch is proposed without waiting for more changes.

@@ -10,9 +10,10 @@ use super::VolumeCopy;
 use super::message::Body;
 use crate::placement::CopyId;
 
-/// How long a link must be down before the report says so. It lets a daemon restart.
+/// How long a link must be down before the copy reports it. This gives a daemon time to restart.
 pub const UNREACHABLE_TIME: Duration = Duration::from_secs(3);
-/// How long a copy must be without a leader before the report says so. It outlasts many elections.
+/// How long a copy must be without a leader before it reports that. This is long enough for many
+/// elections.
 const LEADERLESS_TIME: Duration = Duration::from_secs(10);
 /// How often a copy without a leader wakes the others.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +43,8 @@ impl VolumeCopy {
             if !reachable {
                 self.raft(raft::Input::Unreachable(copy.id.into()));
             }
-            // The third copy may see no change, but its vote may be needed.
+            // Wake every copy. One whose own links are fine sees no change, but an election may
+            // need its vote.
             self.raft(raft::Input::LinksChanged);
             self.broadcast(&Body::Wake);
         }
@@ -59,7 +61,8 @@ impl VolumeCopy {
         }
     }
 
-    /// Quiescent copies trust their leader, and would ignore this copy's candidacy for ever.
+    /// Wakes the other copies at intervals while this one has no leader. Quiescent copies trust
+    /// their leader, and would otherwise ignore this copy's candidacy forever.
     pub(super) fn drive_links(&mut self) {
         let since = self.links.leaderless_since.unwrap_or(self.now.mono);
         self.links.leaderless_since = self.member.leader().is_none().then_some(since);
@@ -70,9 +73,11 @@ impl VolumeCopy {
         self.wake_silent_leader();
     }
 
+    /// Wakes the group if this copy is a learner that has waited too long for a heartbeat.
+    ///
     /// A late message can leave a follower awake after the leader's last heartbeat. A voter then
-    /// campaigns, which wakes the group, but a learner would tick for ever. Because of those ticks,
-    /// this needs no timer of its own.
+    /// campaigns, which wakes the group, but a learner would tick forever. Those ticks also run
+    /// this check, so it needs no timer of its own.
     fn wake_silent_leader(&mut self) {
         let leader = self.member.leader();
         let expects_heartbeat = self.kind() == MemberKind::Learner
@@ -98,7 +103,8 @@ impl VolumeCopy {
         reports.chain(self.wake_at()).min()
     }
 
-    /// A copy without a leader wakes at intervals, so this needs no timer of its own.
+    /// Whether the copy has been without a leader for long enough to report it. Such a copy wakes
+    /// at intervals anyway, so this needs no timer of its own.
     pub(super) fn is_leaderless(&self) -> bool {
         let since = self.links.leaderless_since;
         self.is_due(since.map(|since| since + LEADERLESS_TIME))

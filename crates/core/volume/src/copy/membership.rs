@@ -1,8 +1,9 @@
 //! The leader moves the group toward the placement, one change at a time.
 //!
-//! Before and after each change it commits a [`Roster`]. The one before stops leaders with an older
-//! placement from undoing the change. The one after proves that a majority has the end of the change
-//! on disk, which Raft alone does not, so that the files of a removed copy can be deleted.
+//! The leader commits a [`Roster`] before and after each change. The first stops a later leader
+//! with an older placement from undoing the change. The second proves that a majority has the end
+//! of the change on disk, which Raft alone does not guarantee. Only then may the files of a removed
+//! copy be deleted.
 
 use std::time::Duration;
 
@@ -13,14 +14,16 @@ use super::VolumeCopy;
 use super::state::Command;
 use crate::placement::{CopyId, Roster};
 
-/// The time before a failed step is repeated, and the lag that a new voter may have.
+/// The time before a failed step is repeated. It is also how far a learner may lag and still be
+/// promoted.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Reconfiguration {
     proposal: Option<ProposalId>,
     retry_at: Instant,
-    /// A recent commit index, and when it must be renewed. A learner with this entry has caught up.
+    /// The log index that a copy must have reached to count as caught up. It is a recent commit
+    /// index, which is renewed at `target_expires`.
     target: u64,
     target_expires: Instant,
 }
@@ -45,8 +48,9 @@ impl VolumeCopy {
     pub(super) fn drive_membership(&mut self) {
         let recorded = &self.state.header.roster;
         let membership = self.member.membership();
-        // Only a leader that has applied all earlier rosters can tell that its placement is older
-        // than theirs. With an older one, it might add a copy whose files have been deleted.
+        // Act only on a placement that is at least as new as the last roster. With an older one,
+        // the leader might add a copy whose files have been deleted. It can make that comparison
+        // only once it has applied all earlier rosters.
         if !self.is_established_leader()
             || membership.is_joint()
             || self.reconfiguration.proposal.is_some()
@@ -65,7 +69,8 @@ impl VolumeCopy {
             learners: copies(&membership.learners),
         };
         if roster != *recorded {
-            // The placement knows a later version if the voters were put back to an earlier state.
+            // If the voters were rolled back, the placement knows a later roster version than their
+            // log does. The new version must exceed both.
             let latest = roster.version.max(self.placement.roster.version);
             roster.version = latest.saturating_add(1);
             let id = self.begin_reconfiguration();
@@ -104,7 +109,7 @@ impl VolumeCopy {
             let id = self.begin_reconfiguration();
             self.raft(raft::Input::ChangeMembership(id, change));
         } else if !keeps_vote(&own) && self.placement.writer != Some(own) {
-            // A leader cannot take away its own vote.
+            // A leader cannot take away its own vote, so it hands over to a voter that stays.
             let mut successors = roster.voters.iter().filter(|voter| keeps_vote(voter));
             if let Some(successor) = successors.find(|id| self.is_caught_up(**id, &status)) {
                 self.reconfiguration.retry_at = self.now.mono + INTERVAL;
@@ -136,7 +141,8 @@ impl VolumeCopy {
         };
         let mut removed = roster.voters.clone();
         removed.retain(|id| !must_stay(id));
-        // A voter that still works stays until its replacement votes.
+        // Remove only as many voters as there are too many, starting with those that lag. A voter
+        // that still works thus stays until its replacement votes.
         let staying = self.placement.staying().map(|copy| copy.id);
         let replacements = staying.filter(should_vote).count();
         let surplus = (roster.voters.len() + promoted.len()).saturating_sub(replacements);
@@ -145,7 +151,8 @@ impl VolumeCopy {
 
         let mut voters = [roster.voters.as_slice(), &promoted].concat();
         voters.retain(|id| !removed.contains(id));
-        // The change could not finish, and would block all writes, without the new majority.
+        // The change needs a majority of the new voters. If too few of them have caught up, it
+        // could not finish, and would block all writes.
         let has_majority =
             voters.iter().filter(|id| is_caught_up(id)).count() >= majority(voters.len());
         let promotions = promoted.iter().map(|id| ((*id).into(), MemberKind::Voter));

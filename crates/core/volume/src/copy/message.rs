@@ -23,7 +23,7 @@ pub struct Message {
     pub(super) body: Body,
 }
 
-/// The order of the variants is part of the format.
+/// The contents of a message. The order of the variants is part of the format.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Body {
     Raft(Box<coracle_raft::Message>),
@@ -48,7 +48,8 @@ pub(super) enum Body {
         offset: u64,
         bytes: Bytes,
     },
-    /// An empty list says that the sender is still working on the offered snapshot.
+    /// Asks for blocks. An empty list tells the source of a snapshot that the sender is still
+    /// working on it, so that the source does not give up.
     WantBlocks(Vec<Block>),
     Block(Bytes),
     /// The sender no longer needs a snapshot, either because it has it or because it gave up.
@@ -81,7 +82,7 @@ impl Message {
             }
     }
 
-    /// How the message waits for a link.
+    /// Classifies the message for the queues of a link.
     pub fn traffic(&self) -> Traffic {
         match &self.body {
             Body::Raft(message) => message.traffic(),
@@ -97,7 +98,8 @@ impl Message {
         Parts { head, data }
     }
 
-    /// Decodes the joined output of [`Self::encode`], and shares its data. It may be hostile.
+    /// Decodes the concatenated output of [`Self::encode`], without copying the message's data. The
+    /// bytes may be hostile.
     pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
         let mut rest = wire::strip_version(FORMAT, bytes)?;
         let mut message: Self = wire::take(&mut rest)?;

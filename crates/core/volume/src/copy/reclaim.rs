@@ -7,7 +7,8 @@ use coracle_base::Instant;
 
 use super::VolumeCopy;
 
-/// The time from a deletion to its checkpoint, which the deletions that follow it share.
+/// The time from a deletion to the checkpoint that frees its space. Further deletions within this
+/// time share that checkpoint.
 const RECLAIM_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
@@ -20,11 +21,14 @@ pub(super) struct Reclaim {
 #[derive(Clone, Copy, Debug)]
 enum Round {
     Due(Instant),
-    /// Waits for a checkpoint that includes the entry at `index`.
+    /// The round waits for a checkpoint that includes the entry at `index`.
     Running {
         index: u64,
-        /// What is written during a round lies behind the space that it frees, and keeps the file
-        /// from shrinking. So one more round follows the last that had something to free.
+        /// Whether no further round follows.
+        ///
+        /// Data that is written during a round lands after the space that the round frees, and
+        /// keeps the file from shrinking. So the last round that frees something is followed by one
+        /// more.
         is_last: bool,
     },
 }
@@ -47,13 +51,15 @@ impl Reclaim {
 }
 
 impl VolumeCopy {
-    /// Call this before each entry is applied.
+    /// Updates the peak usage. Call this before each entry is applied, so that a deletion shows as
+    /// a drop from the peak.
     pub(super) fn note_usage(&mut self) {
         self.reclaim.peak = self.reclaim.peak.max(self.used_bytes());
     }
 
-    /// The entries before a checkpoint keep their pages on disk. But a copy that receives a
-    /// snapshot needs them.
+    /// Whether the log entries before a checkpoint must be discarded too, because they keep the
+    /// pages of deleted files on disk. They stay while a snapshot is being sent, because its
+    /// receiver needs them.
     pub(super) fn must_reclaim_tail(&self) -> bool {
         self.reclaim.needs_checkpoint() && !self.transfers.is_sending()
     }
@@ -81,6 +87,8 @@ impl VolumeCopy {
         }
     }
 
+    /// Whether enough has been deleted to be worth a checkpoint. If the disk is short of space, any
+    /// amount is.
     fn has_shrunk(&self) -> bool {
         let freed = self.reclaim.peak.saturating_sub(self.used_bytes());
         freed >= self.limits.reclaim_bytes || (freed > 0 && self.allowance.is_disk_short)

@@ -1,7 +1,8 @@
 //! Finds damaged blocks, and replaces them from the other copies.
 //!
-//! Copies take their checkpoints at different times, so no other may have a block with the same
-//! digest. The copy then continues from a later checkpoint of another copy instead.
+//! Copies take their checkpoints at different times, so it is possible that no other copy has a
+//! block with the same digest. The damaged copy then fetches a later checkpoint from another copy
+//! instead.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -20,7 +21,8 @@ const DAMAGED_BLOCKS_MAX: usize = 4096;
 /// The range of the time between two requests. It doubles while nothing is repaired.
 const DELAY_MIN: Duration = Duration::from_millis(250);
 const DELAY_MAX: Duration = Duration::from_mins(1);
-/// The delay after which requests by digest count as failed.
+/// Once the time between requests has grown beyond this, the copy assumes that no other copy has
+/// the blocks, and also asks for a whole checkpoint.
 const DELAY_OF_FAILURE: Duration = Duration::from_secs(1);
 /// A scrub reads this many blocks and then pauses, so that it leaves the disk to the volume.
 const SCRUB_BLOCKS: usize = 32;
@@ -31,7 +33,8 @@ pub(super) struct Repair {
     damaged: BTreeSet<Block>,
     /// How many damaged blocks have been replaced.
     pub(super) repaired: u64,
-    /// The last block that was requested. Requests go around, so that a lost one blocks no other.
+    /// The last block that was requested. The next request continues after it and wraps around, so
+    /// that blocks which no copy has cannot crowd out the others.
     cursor: Option<Block>,
     request_at: Instant,
     delay: Duration,
@@ -43,7 +46,8 @@ pub(super) struct Repair {
 
 impl Repair {
     pub(super) fn new(now: Now, limits: &Limits, rng: &mut Rng) -> Self {
-        // A laptop rarely runs for a whole interval, and its volumes should not all start at once.
+        // The first scrub comes early, because a laptop rarely runs for a whole interval. Its time
+        // is random, so that a node's volumes do not all scrub at once.
         let first = limits.scrub_interval / 240 * (10 + rng.below(30) as u32);
         Self {
             damaged: BTreeSet::new(),
@@ -158,7 +162,8 @@ impl VolumeCopy {
         self.start(Work::Verify(blocks));
     }
 
-    /// A block that was freed since the scrub began also fails. The next request drops it.
+    /// Records the blocks that failed a step of the scrub. A block that was freed since the scrub
+    /// began fails too, but `request_repairs` drops it because no tree needs it.
     pub(super) fn verified(&mut self, damaged: Vec<Block>) {
         self.found_damage(damaged);
         let pause = if self.repair.unverified.is_empty() {

@@ -37,7 +37,7 @@ impl Replay {
                 return;
             }
             if entry.kind == EntryKind::Normal {
-                // A failure leaves a part of the entry applied.
+                // Apply the entry to a clone, because a failure would leave it partly applied.
                 let mut next = self.state.clone();
                 if next.apply(entry.index, &entry.data).is_err() {
                     return;

@@ -1,7 +1,9 @@
-//! Notices that files were put back to an earlier state, as by a restore of their directory.
+//! Notices that a copy's files were rolled back, for example because their directory was restored
+//! from a backup.
 //!
-//! Such files are intact and have the right identity, but their copy has forgotten votes and
-//! entries. It reports that it is lost, and is replaced like any other lost copy.
+//! Such files are intact and have the right identity, but the copy has forgotten votes and entries,
+//! which Raft cannot tolerate. It reports that it is lost, and is replaced like any other lost
+//! copy.
 
 use coracle_raft::{self as raft, EntryKind, LogEntry, LogMismatch, MemberKind};
 
@@ -20,20 +22,25 @@ pub(super) fn last_roster_version(entries: &[LogEntry]) -> u64 {
 }
 
 impl VolumeCopy {
-    /// Passes a message to Raft, unless it proves that one of the two copies was put back.
+    /// Passes a message to Raft, unless it proves that this copy or the sender was rolled back.
     pub(super) fn receive_raft(&mut self, from: CopyId, message: raft::Message) {
         match self.member.mismatch(&message) {
             None => self.raft(raft::Input::Message(from.into(), message)),
-            // The sender may be the one copy that was put back, and the voters must outlast it.
+            // The sender may be the only copy that was rolled back. A voter must not give up its
+            // own files because of that, so it just ignores the message.
             Some(LogMismatch::Diverged) if self.kind() == MemberKind::Voter => {}
-            // A learner has no say. If the voters were put back, their state is now the volume.
+            // Either this copy has forgotten entries, or it is a learner that disagrees with the
+            // leader. A learner always yields: if the voters were rolled back, their state is now
+            // the volume.
             Some(LogMismatch::Diverged | LogMismatch::Forgotten) => self.give_up(),
         }
     }
 
-    /// A copy that was put back to a time when it voted alone would elect itself and serve its old
-    /// files, without asking any other copy. But nothing commits without an only voter, so a roster
-    /// that is missing from its log proves that it was put back.
+    /// Gives up if this copy was rolled back to a time when it was the only voter.
+    ///
+    /// Such a copy would elect itself and serve its old files, without asking any other copy. But
+    /// no roster can commit without a sole voter. So if the placement knows a roster that this
+    /// copy's log lacks, the log must have been rolled back.
     pub(super) fn check_sole_vote(&mut self) {
         let own = self.identity.copy;
         let known = self.logged_roster.max(self.state.header.roster.version);
@@ -42,7 +49,7 @@ impl VolumeCopy {
             && self.member.membership().is_decided_by(own.into())
             && latest.incarnation == self.incarnation
             && latest.version > known
-            // If it still votes alone, no other copy could take over.
+            // If the copy is still the only voter, it carries on, because no other could take over.
             && latest.voters != [own]
         {
             self.give_up();

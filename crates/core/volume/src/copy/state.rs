@@ -15,12 +15,13 @@ const FORMAT: u8 = 1;
 /// The start of an entry. The order of the variants is part of the format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Command {
-    /// Starts a session and ends the previous one, unless that has a later epoch.
+    /// Starts a session and ends the previous one. It has no effect if the previous session has a
+    /// later epoch.
     Attach {
         epoch: u64,
     },
-    /// The changes in the rest of the entry. They count only as the current session's next batch,
-    /// so proposing a batch twice or too late has no effect.
+    /// A batch of changes, which fill the rest of the entry. They are applied only if this is the
+    /// next batch of the current session, so proposing a batch twice or too late has no effect.
     Batch {
         session: u64,
         sequence: u64,
@@ -38,7 +39,7 @@ impl Command {
         self.encode_in(Vec::new(), changes)
     }
 
-    /// Like [`Self::encode`], but uses an empty buffer.
+    /// Like [`Self::encode`], but writes into `bytes`, which must be empty.
     pub(super) fn encode_in(&self, mut bytes: Vec<u8>, changes: &[Change]) -> Bytes {
         wire::append(&mut bytes, &(FORMAT, self));
         bytes.reserve(changes.iter().map(Change::size).sum());
@@ -49,9 +50,12 @@ impl Command {
     }
 }
 
-/// Returns the ascending offsets in an entry at which it has a whole page of a file. Later
-/// checkpoints pass the same memory to [`Storage::write_block`](super::Storage::write_block), so a
-/// disk can store those pages once. The entry may be malformed.
+/// Returns the offsets, in ascending order, at which a log entry contains a whole page of a file.
+/// The entry may be malformed.
+///
+/// Later checkpoints pass the same memory to [`Storage::write_block`](super::Storage::write_block).
+/// A disk that knows these offsets can therefore store each page once, for both the log and the
+/// block.
 pub fn page_offsets(entry: &Bytes) -> Vec<usize> {
     let mut offsets = Vec::new();
     let mut rest = wire::strip_version(FORMAT, entry).unwrap_or_default();
@@ -134,7 +138,7 @@ impl State {
         wire::encode(&(header, increment))
     }
 
-    /// Decodes a whole state that any number of increments follow.
+    /// Decodes a whole state, and applies the increments that follow it.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut rest = wire::strip_version(FORMAT, bytes)?;
         let mut header = wire::take(&mut rest)?;

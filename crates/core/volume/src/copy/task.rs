@@ -11,8 +11,10 @@ use crate::placement::CopyId;
 use crate::tree::Increment;
 use crate::{Block, BlockStore, Checkpoint, Digest, Piece, Tree};
 
-/// Something that is saved in increments is saved whole again once they have this many times the
-/// records that it needs. The cost of that is then proportional to the changes since the last time.
+/// Limits the growth of data that is saved in increments.
+///
+/// Once the saved form has this many times the records that the data needs, it is saved whole
+/// again. The cost of doing so is then proportional to the changes since the last whole save.
 pub const SAVED_RECORDS_FACTOR: usize = 2;
 
 /// A write failed, for example because the disk is full. The driver logs the cause, and the copy
@@ -26,10 +28,12 @@ pub trait Storage {
     /// Returns a whole block, or `None` if it is absent or unreadable. The caller checks the digest.
     fn read_block(&self, block: Block) -> Option<Bytes>;
 
-    /// Stores a block. If the store already has it, that one is damaged and must be replaced.
+    /// Stores a block. If the store already has a block with this digest, the stored one is damaged
+    /// and must be replaced.
     ///
-    /// Unless `sources` is empty, the bytes are its concatenation, and its stored blocks have just
-    /// been verified. The store need not write again what it already has of them.
+    /// If `sources` is not empty, `bytes` is the concatenation of those pieces, and the stored
+    /// blocks among them have just been verified. The store may reuse what it already has of them
+    /// instead of writing it again.
     fn write_block(
         &mut self,
         block: Block,
@@ -73,12 +77,13 @@ pub(super) struct Snapshot {
     pub(super) state: State,
 }
 
-/// A saved checkpoint, of which the next one may be an increment.
+/// A saved checkpoint, which the next checkpoint can extend with an increment.
 #[derive(Clone, Debug)]
 pub(super) struct Base {
     mark: SnapshotMark,
     tree: Tree,
-    /// The records that it has on disk, including those that its increments have replaced.
+    /// The number of records that the checkpoint has on disk, including those that its increments
+    /// have replaced.
     records: usize,
 }
 
@@ -257,7 +262,8 @@ impl Task {
     }
 }
 
-/// Checks every block that it reads, so that damage never spreads to a new block or another copy.
+/// Wraps a [`Storage`] and checks the digest of every block that is read, so that damage never
+/// spreads to a new block or to another copy.
 struct Checked<'a, S>(&'a mut S);
 
 impl<S: Storage> Checked<'_, S> {
@@ -266,8 +272,8 @@ impl<S: Storage> Checked<'_, S> {
         (Block::of(&bytes) == block).then_some(bytes)
     }
 
-    /// Never rewrites an intact block, because a power cut could tear it. Several copies may supply
-    /// the same one.
+    /// Stores a block, unless it is already there and intact. Several copies may supply the same
+    /// block, and a power cut during a needless rewrite could tear it.
     fn store(&mut self, block: Block, bytes: Bytes, sources: &[Piece]) -> Result<(), WriteFailed> {
         if self
             .0
@@ -330,8 +336,10 @@ impl<S: Storage> Checked<'_, S> {
         self.0.save_snapshot(mark, bytes)
     }
 
-    /// The blocks of the copy's own checkpoint are trusted. Any other may be left over from an
-    /// interrupted write, so it is checked.
+    /// Decodes a received snapshot, and finds the blocks that this copy lacks.
+    ///
+    /// The blocks of the copy's own checkpoint are trusted. Any other stored block may be left over
+    /// from an interrupted write, so it is read and checked.
     fn inspect(&self, bytes: &[u8], own: &Tree, damaged: &BTreeSet<Block>) -> Option<Inspection> {
         let state = State::decode(bytes).ok()?;
         let own = own.blocks();

@@ -20,7 +20,8 @@ use crate::placement::CopyId;
 
 /// The most blocks in one request, and in flight to one receiver.
 pub(super) const REQUEST_BLOCKS_MAX: usize = 32;
-/// The silence after which an offer or a request is repeated. A block takes less on the slowest link.
+/// The silence after which an offer or a request is repeated. Even the slowest link carries a block
+/// in less time.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The time without progress after which either side gives up.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -33,7 +34,8 @@ pub(super) struct Transfers {
     incoming: Option<Incoming>,
     /// Numbers the incoming transfers, so that the tasks of an abandoned one are ignored.
     started: u64,
-    /// The last snapshot whose blocks were fetched. They stay after a failure, for the next attempt.
+    /// The last snapshot whose blocks were fetched. Keeping it protects those blocks from garbage
+    /// collection after a failed transfer, so that the next attempt can reuse them.
     fetched: Option<Snapshot>,
 }
 

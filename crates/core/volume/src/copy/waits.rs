@@ -9,7 +9,8 @@ use super::{Output, SessionId, Stage, VolumeCopy, WaitId};
 use crate::placement::CopyState;
 use crate::{Block, FileError, OpenError};
 
-/// How long a mount or a point in time may take. Their callers try again.
+/// How long a request to mount the volume or to pin a tree may wait. The callers retry after a
+/// timeout.
 const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +36,8 @@ pub(super) enum Goal {
     Pin,
 }
 
-/// Whether a request still needs proof that this copy has applied everything from before it.
+/// The state of a request's Raft read, which proves that this copy has applied everything that was
+/// committed before the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Read {
     Needed,
@@ -68,8 +70,8 @@ impl VolumeCopy {
     }
 
     pub(super) fn confirm(&mut self, id: WaitId, session: SessionId) {
-        // A batch that enters the log from now on comes after every session that has started, so
-        // its commit is the confirmation.
+        // The open batch will enter the log after every session that has already started. If it
+        // commits and takes effect, this session is still the latest, so no read is needed.
         let needs_read = !self.writer.has_open_batch();
         self.sync(id, session);
         if needs_read {
@@ -103,7 +105,8 @@ impl VolumeCopy {
         self.set_read(id, Read::Done);
     }
 
-    /// Raft gives up sooner than the request does.
+    /// Repeats a failed read. Raft's timeout is shorter than the request's, so the request may
+    /// still succeed.
     pub(super) fn read_failed(&mut self, id: ReadId) {
         self.set_read(id, Read::Needed);
     }
@@ -130,7 +133,8 @@ impl VolumeCopy {
         waits.any(|wait| wait.goal == Goal::Repair(block))
     }
 
-    /// Restarts the time limits of the writer's requests, so that a slow network fails none.
+    /// Restarts the time limits of the writer's requests after any progress, so that they do not
+    /// fail merely because the network is slow.
     pub(super) fn extend_deadlines(&mut self) {
         self.blockage.clear();
         for wait in self.waits.values_mut() {
@@ -190,7 +194,8 @@ impl VolumeCopy {
             Goal::Room(_) if self.has_room() => done(Ok(())),
             // The block has been replaced, or a later checkpoint no longer needs it.
             Goal::Repair(block) if !self.repair.damaged().contains(&block) => done(Ok(())),
-            // Elections, restarts and full disks often pass, and few programs survive an error.
+            // Keep waiting until the deadline. Elections, restarts and full disks often pass, and
+            // few programs survive an I/O error.
             _ if !is_late => None,
             Goal::Repair(_) => done(Err(FileError::Damaged)),
             Goal::Commit { .. } | Goal::Room(_) => {
@@ -205,7 +210,8 @@ impl VolumeCopy {
     fn write_error(&self, goal: Goal) -> FileError {
         let needs_room = matches!(goal, Goal::Room(_));
         if needs_room && self.repair.is_failing() {
-            // Only a checkpoint makes room, and it cannot change a block that it cannot read.
+            // Only a checkpoint makes room, and it cannot merge changes into a block that it cannot
+            // read.
             FileError::Damaged
         } else if let Some(error) = self.disk_error() {
             error

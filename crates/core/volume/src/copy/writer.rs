@@ -20,8 +20,10 @@ const FLUSH_DELAY: Duration = Duration::from_millis(50);
 /// A batch that is not full waits while this many are uncommitted, so that concurrent syncs share
 /// their round trips.
 const SMALL_BATCHES_MAX: usize = 2;
-/// Further batches are proposed only as these commit. That limits the work of one step and the size
-/// of one write to the log, which on a loaded machine would look like a lost node or a hung disk.
+/// The most batches that are proposed but not yet committed.
+///
+/// This limits the work of one step and the size of one write to the log. On a loaded machine, a
+/// long step would look like a lost node, and a long write like a hung disk.
 const PROPOSED_BATCHES_MAX: usize = 16;
 /// The time before a dropped proposal or a request for the leadership is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -48,9 +50,10 @@ struct Session {
     open: Batch,
     /// When the first change entered `open`.
     opened_at: Instant,
-    /// The size of all those batches.
+    /// The total size of the batches in `sealed` and `open`.
     bytes: usize,
-    /// At most this much committed data is in `working` a second time, apart from the log's.
+    /// An upper bound on the committed data that is in memory twice: once in `working`, and once in
+    /// the log.
     duplicated: usize,
 }
 
@@ -67,8 +70,11 @@ struct Batch {
 }
 
 impl Session {
-    /// Encodes the open batch with a last change, if that is a write, and moves its data into the
-    /// result. The working tree and the log would otherwise each keep it until a checkpoint.
+    /// Encodes the open batch followed by `last`, and makes `last` refer to its data inside the
+    /// encoded entry. Returns `None` unless `last` is a write.
+    ///
+    /// The working tree and the log then share that data. Otherwise each would keep its own copy
+    /// until the next checkpoint.
     fn encode_ending_with(
         &self,
         last: &mut Change,
@@ -98,7 +104,8 @@ impl Session {
         self.committed + self.sealed.len() as u64
     }
 
-    /// When the open batch is due, if it can be proposed at all before another commits.
+    /// Returns when the open batch is due to be proposed, or `None` if it is empty or must wait for
+    /// an earlier batch to commit.
     fn flush_at(&self) -> Option<Instant> {
         let can_flush = !self.open.changes.is_empty() && self.sealed.len() < SMALL_BATCHES_MAX;
         can_flush.then_some(self.opened_at + FLUSH_DELAY)
@@ -140,7 +147,8 @@ impl Writer {
         session.is_some_and(|session| !session.open.changes.is_empty())
     }
 
-    /// Makes all changes so far due, and returns the number of batches that hold them.
+    /// Makes the open batch due at once. Returns how many batches must commit before all changes so
+    /// far are durable.
     pub(super) fn hurry(&mut self) -> u64 {
         self.session.as_mut().map_or(0, |session| {
             session.opened_at = Instant::ZERO;
@@ -160,7 +168,8 @@ impl Writer {
         {
             self.retry_at = now.mono + RETRY_DELAY;
         }
-        // The later batches cannot count without this one, even if they commit.
+        // Batches are applied only in sequence, so the ones after the failed batch have no effect
+        // even if they commit. Propose them all again.
         let batches = self
             .session
             .iter_mut()
@@ -245,7 +254,8 @@ impl VolumeCopy {
             && self.allows_changes()
     }
 
-    /// Whether this copy writes in an epoch, as far as it knows. Only the log decides.
+    /// Whether this copy is the writer of `epoch`, as far as it knows. The answer may be out of
+    /// date, which is safe because the log ignores the entries of a replaced writer.
     pub(super) fn is_writer(&self, epoch: u64) -> bool {
         self.placement.writer == Some(self.identity.copy)
             && self.placement.epoch == epoch
@@ -259,8 +269,8 @@ impl VolumeCopy {
         self.writer.session.is_none() && self.is_mount_wanted()
     }
 
-    /// Whether there is something to propose now or, for a copy that does not lead, a reason to ask
-    /// for the leadership. An idle writer leaves it where it is.
+    /// Whether the writer has something to propose now or, if this copy does not lead, a reason to
+    /// ask for the leadership. An idle writer does not ask for it.
     fn has_work(&self) -> bool {
         let session = self.writer.session.as_ref();
         if !self.member.is_leader() {
@@ -283,7 +293,7 @@ impl VolumeCopy {
         let epoch = self.placement.epoch;
         if !self.member.is_leader() {
             self.writer.retry_at = self.now.mono + RETRY_DELAY;
-            // A leader whose disk hangs has just given the leadership away.
+            // A leader whose disk hangs gives the leadership away, and must not ask for it back.
             if !self.member.disk_hangs(self.now) {
                 self.wake_if_quiescent();
                 self.broadcast(&Body::WantLead { epoch });
@@ -390,7 +400,8 @@ impl VolumeCopy {
         }
     }
 
-    /// Forgets the batches that the committed state includes, and ends a session that it has ended.
+    /// Updates the session after the committed state has changed. It forgets the batches that are
+    /// now committed, or ends the session if a later one has started.
     pub(super) fn follow_state(&mut self) {
         let Some(session) = &mut self.writer.session else {
             return;
@@ -407,8 +418,9 @@ impl VolumeCopy {
             session.bytes -= batch.bytes;
             session.duplicated = session.duplicated.saturating_add(batch.duplicated);
         }
-        // The two trees are equal now, and the committed one shares its data with the log. Sharing
-        // their nodes makes the next change copy some, so this is not done for every commit.
+        // With nothing pending, the two trees are equal, and the committed one shares its data with
+        // the log. Replacing the working tree with it frees the duplicates. The next change must
+        // then copy some shared nodes, so this waits until there is enough to free.
         if session.bytes == 0 && session.duplicated >= self.limits.batch_bytes / 4 {
             session.working = self.state.tree.clone();
             session.duplicated = 0;
@@ -435,7 +447,8 @@ impl VolumeCopy {
     }
 }
 
-/// Whether an operation removes a name or pages. The size of the tree limits the number of those.
+/// Whether an operation removes a name or frees pages. Such operations are accepted even when
+/// memory or disk space is short, because the size of the tree limits how many there can be.
 fn is_deletion(tree: &Tree, operation: &Operation) -> bool {
     match operation {
         Operation::Unlink { .. } | Operation::RemoveDirectory { .. } => true,

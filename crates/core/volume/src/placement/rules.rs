@@ -34,12 +34,14 @@ impl Observed {
         self.nodes.get(node).is_some_and(|node| node.suspect)
     }
 
-    /// Whether too few nodes can hold a copy for a majority to outlive one of them.
+    /// Whether there are too few nodes for a majority of the copies to survive the loss of one
+    /// node.
     fn has_few_nodes(&self) -> bool {
         self.nodes.values().filter(|node| !node.leaving).count() < COPIES
     }
 
-    /// Whether a copy has no future: its files are lost, or its node is removed or about to be.
+    /// Whether a copy must be replaced, because its files are lost or its node is removed or about
+    /// to be.
     fn must_replace(&self, copy: &PlacedCopy) -> bool {
         self.nodes.get(&copy.node).is_none_or(|node| node.leaving)
             || self.state_of(copy) == Some(CopyState::Lost)
@@ -69,7 +71,9 @@ impl Placement {
             next.start_over_if_stuck(observed);
         }
         next.forget_copies_that_left(observed);
-        // A group without a majority cannot change, and any of its copies may be the last.
+        // Leave the copies alone while the group has no majority. It could not change its members,
+        // and any copy may be the last one with the data. A volume that has never had a writer has
+        // no data to lose.
         if next.epoch == 0 || next.availability(observed).is_available() {
             next.retire_copies(observed);
             next.add_copies(observed);
@@ -78,7 +82,8 @@ impl Placement {
         next.release_closed_writer(observed);
         next.release_secondary_writer(observed);
         next.assign_writer(observed);
-        // Leaders with different views of one generation would undo each other's changes of votes.
+        // A change of who votes needs a new generation. Otherwise two leaders could hold different
+        // placements of the same generation, and would undo each other's changes.
         if next.primary != self.primary || next.secondary_writer() != self.secondary_writer() {
             next.generation += 1;
         }
@@ -104,8 +109,9 @@ impl Placement {
             .filter_map(|copy| observed.report_of(copy))
             .collect();
         let has_leader = healthy.iter().any(|report| !report.leaderless);
-        // A copy beside a primary gives up its vote before it stops. If it stops too soon, the
-        // primary loses the leadership, and the vote counts as missing.
+        // If there is a primary, the other copy gives up its vote before it stops, so it is not
+        // counted as a missing voter. If it stops before that change commits, the primary loses the
+        // leadership, and the vote does count as missing.
         let resigning = self.staying().filter(|copy| {
             has_leader
                 && voters.contains(&copy.id)
@@ -143,12 +149,14 @@ impl Placement {
             .then_some(Outage::Blocked { node })
     }
 
-    /// Says whether the shutdown of another node takes the majority from the writer.
+    /// Returns the pause that the writer faces, if the shutdown of another node takes its majority
+    /// away.
     pub fn pause(&self, observed: &Observed) -> Option<Pause> {
         let voters = self.voters(observed);
         let copies = || voters.iter().filter_map(|voter| self.copy(*voter));
         let healthy = || copies().filter(|copy| self.is_healthy(copy, observed));
-        // A copy beside a primary gives up its vote before it stops.
+        // Only a copy that is meant to vote takes a vote away by stopping. If there is a primary,
+        // the other copy gives up its vote first.
         let takes_vote = |copy: &PlacedCopy| {
             self.writer != Some(copy.id)
                 && self.should_vote(copy.id)
@@ -177,7 +185,8 @@ impl Placement {
     /// The copies that could become the writer now. Pods should start on their nodes.
     pub fn candidates(&self, observed: &Observed) -> Vec<&PlacedCopy> {
         let voters = self.voters(observed);
-        // A copy beside a primary gets its vote once it is the writer, which takes a working group.
+        // If there is a primary, another copy gets a vote once it becomes the writer. That is a
+        // membership change, so the group must be available.
         let can_promote = self.primary.is_some() && self.availability(observed).is_available();
         // A copy that hears no leader could not commit the start of its session.
         let follows = |report: &Report| report.state == CopyState::Current && !report.leaderless;
@@ -233,8 +242,8 @@ impl Placement {
         self.roster(observed).map_or(&[], |roster| &roster.voters)
     }
 
-    /// Whether a majority of the voters cannot reach a copy. One accuser is not enough, because it
-    /// may be the one that is cut off.
+    /// Whether a majority of the voters cannot reach a copy. One voter's report is not enough,
+    /// because that voter may itself be the one that is cut off.
     fn is_unreachable(&self, id: CopyId, observed: &Observed) -> bool {
         let voters = self.voters(observed);
         let accusers = voters
@@ -246,8 +255,10 @@ impl Placement {
         accusers.count() >= majority(voters.len())
     }
 
-    /// The group is ahead of the placement if the cluster was restored from a backup. It would
-    /// ignore the old numbers for ever.
+    /// Raises the epoch and the generation to those that the copies report.
+    ///
+    /// If the cluster was restored from a backup, the group is ahead of the placement, and would
+    /// ignore the placement's older numbers forever.
     fn pass_reported_numbers(&mut self, observed: &Observed) {
         for report in observed.reports.values() {
             if report.epoch > self.epoch && report.epoch < NUMBER_MAX {
@@ -272,8 +283,8 @@ impl Placement {
         }
     }
 
-    /// A volume that has never had a writer is empty, so new copies can replace a group that lost
-    /// one of its first members.
+    /// Drops all copies if the group is stuck because it lost one of its first members. This is
+    /// only for a volume that has never had a writer, and is therefore empty.
     fn start_over_if_stuck(&mut self, observed: &Observed) {
         // The copies get their votes one by one. If the second voter dies before the third is
         // promoted, the group has no majority although two nodes work.
@@ -326,7 +337,9 @@ impl Placement {
         }
     }
 
-    /// The copy that makes room after another was added for a pod.
+    /// Chooses the copy to retire if there are too many, as there are after one was added on a
+    /// pod's node. It prefers a copy that is not a healthy voter, and then one that is not the
+    /// writer.
     fn surplus(&self, observed: &Observed) -> Option<CopyId> {
         if self.staying().count() <= COPIES {
             return None;
@@ -354,7 +367,8 @@ impl Placement {
                 .iter()
                 .filter(|(node, _)| self.has_room_on(node, observed));
             let best = if observed.has_few_nodes() {
-                // The primary comes first, so that a new volume does not wait for the other node.
+                // Start on the oldest node, which will hold the primary, so that a new volume does
+                // not wait for the other node.
                 free.min_by_key(|(_, state)| state.joined)
             } else {
                 free.min_by_key(|(_, state)| state.copies)
@@ -366,7 +380,8 @@ impl Placement {
         }
     }
 
-    /// A node runs one copy, so a new one would stop a leaving copy that still votes.
+    /// Whether a node can take a new copy. A node runs only its newest copy, so a new one would
+    /// stop a leaving copy that may still vote. It can therefore replace only one that is lost.
     fn has_room_on(&self, node: &str, observed: &Observed) -> bool {
         let is_gone = |copy: &PlacedCopy| {
             copy.leaving.is_some() && observed.state_of(copy) == Some(CopyState::Lost)
@@ -391,11 +406,14 @@ impl Placement {
         });
     }
 
-    /// The primary is on the oldest node. Of two machines, that is the cluster's only voter, so the
-    /// volume needs no machine that the cluster does not need too.
+    /// Chooses the primary, if the volume needs one.
+    ///
+    /// It goes on the oldest node. In a cluster of two machines, that node is the cluster's only
+    /// voter, so the volume depends on no machine that the cluster does not already depend on.
     fn choose_primary(&mut self, observed: &Observed) {
-        // When a third node joins, the other two copies get their votes together. The volume would
-        // otherwise depend on the second for as long as the third takes to catch up.
+        // When a third node joins, keep the primary until all three copies are current, so that the
+        // other two get their votes together. With two voters, the volume would depend on both
+        // nodes for as long as the third takes to catch up.
         let is_growing =
             self.primary.is_some() && self.epoch > 0 && self.candidates(observed).len() < COPIES;
         let oldest = self.staying().min_by_key(|copy| {
@@ -406,8 +424,9 @@ impl Placement {
         self.primary = oldest.map(|copy| copy.id).filter(|_| needs_primary);
     }
 
-    /// The volume needs both nodes while the copy beside the primary writes, so that ends as soon as
-    /// its pods are gone or its node shuts down.
+    /// Takes the writer's role from a copy that is not the primary, once its pods are gone or its
+    /// node shuts down. While such a copy writes, it votes too, and the volume depends on both
+    /// nodes.
     fn release_secondary_writer(&mut self, observed: &Observed) {
         if let Some(writer) = self.secondary_writer().and_then(|id| self.copy(id))
             && (observed.demand == Demand::Nowhere
@@ -417,8 +436,11 @@ impl Placement {
         }
     }
 
-    /// A copy that its node has closed after a disk failure has lost its session. Pods that stay on
-    /// that node mount the volume again only in a new epoch.
+    /// Takes the writer's role from a copy that its node has closed, for example after a disk
+    /// failure.
+    ///
+    /// That copy has lost its session, and the pods on its node mount the volume again only in a
+    /// new epoch.
     fn release_closed_writer(&mut self, observed: &Observed) {
         let writer = self.writer.and_then(|writer| self.copy(writer));
         let report = writer.and_then(|copy| observed.report_of(copy));
@@ -430,8 +452,10 @@ impl Placement {
         }
     }
 
-    /// Nothing here waits for the old writer to stop, because its successor's `Attach` entry fences
-    /// it. The invariant is only that no two copies ever get the same epoch.
+    /// Chooses the writer, and starts a new epoch if the writer changes.
+    ///
+    /// This does not wait for the old writer to stop, because its successor's `Attach` entry fences
+    /// it. Safety requires only that no two copies ever get the same epoch.
     fn assign_writer(&mut self, observed: &Observed) {
         let current = self.writer.and_then(|writer| self.copy(writer));
         let is_leaving = current.is_none_or(|copy| copy.leaving.is_some());
@@ -445,9 +469,10 @@ impl Placement {
         let successor = match &observed.demand {
             // Pods can use only the copy on their own node, so they wait until that one is ready.
             Demand::Node(node) => candidates.iter().find(|copy| copy.node == *node),
-            // On the other copy, a database would depend on both nodes.
+            // Prefer the primary. A database on the other copy would depend on both nodes.
             Demand::Anywhere if primary.is_some() => primary,
-            // The old writer is fenced, so a false alarm costs only its open transactions.
+            // Move away from a suspect node early, if the other nodes have a majority. The old
+            // writer is fenced, so a false alarm costs only its open transactions.
             Demand::Anywhere if is_suspect && can_do_without => heard.first(),
             // A move aborts a database's transactions, so a writer that works stays.
             Demand::Anywhere if is_leaving || self.is_writer_lost(observed) => candidates.first(),
@@ -457,7 +482,8 @@ impl Placement {
         let successor = successor
             .map(|copy| copy.id)
             .filter(|id| self.writer != Some(*id));
-        // From the first epoch on, the volume may hold data and can no longer start over.
+        // The first epoch waits for the copies to get their votes. From then on, the volume may
+        // hold data and can no longer start over.
         if successor.is_some() && (self.epoch > 0 || self.has_first_copies(observed)) {
             self.writer = successor;
             self.epoch += 1;

@@ -48,8 +48,8 @@ impl Tree {
         Ok(Checkpoint { tree, merged })
     }
 
-    /// Refers to a checkpoint's blocks instead of the data that they hold. The contents of the
-    /// files stay the same.
+    /// Makes this tree refer to a checkpoint's blocks, and drops the data in memory that they
+    /// replace. The contents of the files stay the same.
     ///
     /// This tree must have the same history as the checkpoint's, so a working tree that was rolled
     /// back must not be rebased. It may be any number of changes and checkpoints ahead. A tree that

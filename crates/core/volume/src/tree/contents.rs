@@ -136,7 +136,7 @@ impl Contents {
         read_stored(stored, next..range.end, pieces);
     }
 
-    /// Returns the part after `offset` of the first block that has one.
+    /// Returns the first range at or after `offset` that holds data. It ends within one block.
     pub(super) fn next_data(&self, inode: InodeId, offset: u64) -> Option<Range<u64>> {
         let mut index = offset / BLOCK_BYTES as u64;
         loop {
@@ -206,12 +206,14 @@ impl Contents {
         freed
     }
 
-    /// Replaces the patches up to `version` with `block`, which is what the position held then.
+    /// Replaces the patches up to `version` with `block`, which holds the contents that this
+    /// position had at that version.
     pub(super) fn rebase(&mut self, position: Position, block: Block, version: u64) {
         let Some(changed) = self.changed.get_mut(&position) else {
             return;
         };
-        // The block was discarded and written again, or it already rests on a later checkpoint.
+        // The checkpoint's block is of no use if this block was discarded and written again after
+        // `version`, or is already based on a later checkpoint.
         if changed.since >= version {
             return;
         }

@@ -10,10 +10,11 @@ use super::contents::Position;
 use super::difference::differences;
 use crate::Block;
 
-/// The stored blocks of some trees. It begins without any.
+/// The set of stored blocks that a list of trees refers to. It is empty until the first
+/// [`update`](Self::update).
 #[derive(Clone, Debug, Default)]
 pub struct NeededBlocks {
-    /// The blocks of the first tree, and at how many positions each of them is.
+    /// The blocks of the first tree by position. `counts` says at how many positions each occurs.
     first: OrdMap<Position, Block>,
     counts: BTreeMap<Block, u64>,
     /// The blocks that the other trees have where they differ from the first.

@@ -46,7 +46,8 @@ impl Increment {
         }
     }
 
-    /// See [`Tree::records`]. The numbers count as one, so that empty increments add up too.
+    /// Returns the size of the increment in the unit of [`Tree::records`]. The counters count as
+    /// one record, so that a long run of empty increments also leads to a whole save.
     pub(crate) fn records(&self) -> usize {
         1 + self.inodes.len() + self.names.len() + self.blocks.len()
     }

@@ -28,7 +28,7 @@ const KEEP_MAX: u64 = 10_000;
 /// The attempts to change the schedule under concurrent writes.
 const ATTEMPTS: u32 = 5;
 
-/// What the owner has asked for, and what has become of it.
+/// The backup schedule: the plan that the cluster's owner has set, and the latest outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupSchedule {
     pub plan: BackupPlan,
@@ -47,7 +47,8 @@ pub struct BackupPlan {
     pub keep: u64,
     /// Set by a restore, until the owner names a directory again.
     pub is_suspended: bool,
-    /// How often the owner has set a failing schedule again. Each time starts an attempt at once.
+    /// How often the owner has set the schedule again while it was failing. Counting this changes
+    /// the plan, which makes the member try again at once.
     pub retries: u64,
 }
 
@@ -79,9 +80,9 @@ pub struct BackupProgress {
 /// Whether a member is responsible for a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScheduleState {
-    /// The member of the place saves the backups.
+    /// The member that the plan names saves the backups.
     Active,
-    /// That member has been removed, and no other has taken over.
+    /// The member that the plan names has been removed, and no other has taken over.
     Orphaned,
     /// The cluster has been restored, and waits for its owner's decision.
     Suspended,
@@ -141,7 +142,8 @@ impl BackupSchedule {
         }
     }
 
-    /// Starts over in a place. The backups in the former one say nothing about it.
+    /// Returns the schedule for a new place. It keeps the interval and the number of backups, but
+    /// not the progress, which describes the old place.
     fn moved_to(self, place: BackupPlace, now: Timestamp) -> Self {
         let mut moved = Self::new(place, now);
         moved.plan.every_seconds = self.plan.every_seconds;
@@ -242,7 +244,8 @@ pub enum ChangeSchedule {
 }
 
 impl ChangeSchedule {
-    /// Returns the schedule after the change, and the transaction if that is a different one.
+    /// Returns the schedule after the change, and the transaction that stores it. The transaction
+    /// is `None` if nothing changes.
     pub(crate) fn outcome(
         &self,
         view: &View,

@@ -49,7 +49,8 @@ impl Series {
         }
     }
 
-    /// The name is always the same, so leftovers of crashes do not pile up.
+    /// The path at which a backup is written before it gets its final name. It is always the same,
+    /// so that files left by crashes do not pile up.
     pub(super) fn unfinished(&self) -> PathBuf {
         self.directory.join(format!("{}unfinished", self.prefix))
     }
@@ -99,18 +100,22 @@ pub(super) fn time_until_due(
     let Some((newest, older)) = newest_first.split_first() else {
         return Duration::ZERO;
     };
-    // Other machines may only have been slow to start, so an incomplete backup is repeated once.
+    // An incomplete backup is retried soon, because other machines may only have been slow to
+    // start. If the backup before it was incomplete too, the retry has already happened.
     let is_repeated = !newest.is_complete && older.first().is_none_or(|file| file.is_complete);
     let interval = if is_repeated { every.min(RETRY) } else { every };
     interval.saturating_sub(now.saturating_since(newest.time))
 }
 
-/// Returns the backups that `keep` newer ones replace. An incomplete backup never replaces a
-/// complete one, and no complete one expires while the newest is incomplete.
+/// Returns the backups to remove, so that `keep` remain.
+///
+/// An incomplete backup never displaces a complete one, and no complete backup expires while the
+/// newest is incomplete.
 pub(super) fn expired(newest_first: &[BackupFile], keep: usize) -> Vec<BackupFile> {
     let files = newest_first.iter().copied();
     if newest_first.first().is_some_and(|file| !file.is_complete) {
-        // The second file tells `time_until_due` that the backup has been repeated already.
+        // Keep at least two files, because the second tells `time_until_due` that the backup has
+        // already been retried.
         let older = files.skip(keep.max(2));
         return older.filter(|file| !file.is_complete).collect();
     }

@@ -17,7 +17,8 @@ use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission,
 
 /// The maximum number of attempts for one image while other nodes write its entry.
 const ATTEMPTS: u32 = 32;
-/// A removal must know of every import that was acknowledged before it.
+/// The policy of removals. They always pass the read barrier, because a removal must see every
+/// import that was acknowledged before it.
 pub(super) const REMOVAL_POLICY: Policy = Policy {
     attempts: ATTEMPTS,
     barrier: ReadBarrier::Always,
@@ -92,8 +93,8 @@ impl ReconcileImage {
         }
     }
 
-    /// An import counts only for the first write. Otherwise every further comparison would list the
-    /// image as new again.
+    /// Resets the trigger once the list has been written. If it stayed [`Trigger::Import`], every
+    /// further comparison would list the image as new again.
     fn recorded(&mut self) {
         self.trigger = Trigger::Watch;
     }
@@ -143,7 +144,8 @@ impl<M> Update<M> for ReconcileImage {
             // A member that has just started may see a stale list, so catch up before changing
             // anything.
             _ if !attempt.is_current => Decision::CatchUp,
-            // From now on, the node's record in the list identifies its copy.
+            // The list now identifies the node's copy, so the note of its fetch is no longer
+            // needed.
             ImageStep::Nothing => Decision::Call(StoreCall::ForgetFetch),
             ImageStep::Remove => match local {
                 Some(local) => Decision::Call(StoreCall::Remove(local.version)),
@@ -181,8 +183,8 @@ impl<M> Update<M> for ReconcileImage {
 pub struct RemoveImage {
     /// The image's canonical name.
     pub name: String,
-    /// The state of a workload in which the caller has found the image unused. If it no longer
-    /// holds, the removal fails with 409.
+    /// The state of the workload on which the caller based its finding that the image is unused. If
+    /// the workload has changed since, the removal fails with 409.
     pub precondition: Option<Precondition>,
 }
 

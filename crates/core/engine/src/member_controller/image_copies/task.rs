@@ -77,8 +77,8 @@ pub enum ImageTask {
     BeginFetch(Box<ImageVersion>, Resume<bool>),
     /// Read that version from a source, and verify its checksum. The name does not point at it yet.
     Receive(ImageSource, Resume<()>),
-    /// Note the checksum of that version under the name, durably. Until the copy is listed, only
-    /// this note distinguishes it from a user's import or build.
+    /// Durably record that the version with this checksum was fetched for the name. Until the copy
+    /// is in the cluster's list, only this note distinguishes it from a user's import or build.
     NoteFetch(Resume<()>),
     /// Point the name at the received contents, durably.
     Install(Resume<()>),
@@ -230,7 +230,8 @@ impl Fetch {
     fn list_copy(self) -> ImageTask {
         let name = self.image.name.clone();
         let listed = Resume::new(move |_, listed| {
-            // The node has the image, which is all that a waiting pod needs.
+            // A failure to list the copy does not fail the task. The node has the image, which is
+            // all that a waiting pod needs.
             if let Err(error) = listed {
                 tracing::info!(image = name, %error, "the node's copy of an image is not listed yet");
             }

@@ -4,8 +4,9 @@
 //! unused. A removal therefore has two steps with a wait in between: the first finds the images,
 //! and [`RemoveUnusedImages`] spares those that have been used or imported again since.
 //!
-//! A prune removes any imported image in this way. [`PluginImages`] does it unasked, but only for
-//! the images of plugins, whose hosts still have the bytes, and for those of deleted namespaces.
+//! A prune removes any imported image in this way. [`PluginImages`] does the same automatically,
+//! but only for the images of deleted namespaces and for those of plugins, which their hosts can
+//! import again.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -71,7 +72,8 @@ impl Referrer {
     }
 }
 
-/// A search ends once it has found all its images, so the most likely resources come first.
+/// The resources that can refer to an image. A search ends once it has found all its images, so the
+/// most likely resources come first.
 const REFERRERS: [Referrer; 10] = [
     Referrer::workload(DEPLOYMENTS),
     Referrer::workload(REPLICA_SETS),
@@ -108,18 +110,20 @@ pub type ImportTimes = BTreeMap<String, Timestamp>;
 /// Imports by canonical name.
 pub type Imports = BTreeMap<String, Import>;
 
-/// Tells one import of a name from the next. The times are only compared for equality.
+/// Identifies one import of an image name, so that a later import of the same name can be
+/// recognized. The times are only compared for equality.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Import {
-    /// The [`ClusterImage::since`] of its entry. An import is not listed at first, and never under
-    /// virtual time or if the list is full.
+    /// The [`ClusterImage::since`] of the image's entry, or `None` if it has no entry. An import
+    /// gets its entry only after a moment, and never under virtual time or if the list is full.
     listed: Option<Timestamp>,
-    /// Its time in [`ImportTimes`], unless only other machines have it.
+    /// The import's time in [`ImportTimes`], or `None` if only other machines have the image.
     stored: Option<Timestamp>,
 }
 
 impl Import {
-    /// Whether the list, which has this entry now, still has no later import.
+    /// Whether the image has not been imported again since this import was found. `entry` is its
+    /// current entry in the list.
     fn is_last_listed(self, entry: Option<&ClusterImage>) -> bool {
         self.listed.is_none() || self.listed == entry.map(|entry| entry.since)
     }
@@ -245,8 +249,9 @@ impl<M> Update<M> for RemoveUnusedImages {
 /// The controller that removes the unused images of plugins and of deleted namespaces. It runs on
 /// every full member that has a node, and its only key is [`Self::key`].
 ///
-/// Its call has the driver remove some images, often none, with [`RemoveUnusedImages`]. The answer
-/// is what the process has afterwards, even if the removal failed: the next check tries again.
+/// Its call asks the driver to remove a set of images, often an empty one, with
+/// [`RemoveUnusedImages`]. The driver returns the imports that the process still has. It does so
+/// even if the removal failed, because the next check tries again.
 #[derive(Debug, Default)]
 pub struct PluginImages {
     unused: BTreeMap<String, Unused>,

@@ -1,4 +1,5 @@
-//! Fills a replicated volume with the files of a backup, or of the local volume that it was.
+//! Fills a replicated volume with files, either from a backup or from the local volume that is
+//! being converted.
 //!
 //! The node becomes the volume's writer and writes the files like any other user. Meanwhile the
 //! volume has the annotation [`RESTORE_PENDING`], so that no pod sees a part of them. A conversion
@@ -52,10 +53,11 @@ pub enum ImportSource {
     Directory,
 }
 
-/// How far this process has come. All of it holds for one epoch only.
+/// The progress of an import in this process. It is valid for one epoch only, so the import starts
+/// over if the epoch changes.
 #[derive(Debug, Default)]
 pub(super) struct Import {
-    /// The epoch that this import started, in which nobody else has opened a file.
+    /// The epoch that this import has started. No other user has opened a file in it.
     epoch: Option<u64>,
     stage: Stage,
 }
@@ -140,7 +142,8 @@ impl VolumeMoves {
         let key = volume.key().clone();
         let progress = self.running.get(&key).map(|progress| &progress.import);
         let Some(progress) = progress.filter(|import| import.epoch == Some(epoch)) else {
-            // A database has no pods to stop. A new epoch closes its connections.
+            // Start a new epoch, which fences all earlier users. Stopping pods is not enough,
+            // because a database has connections instead of pods.
             let next = epoch.saturating_add(1);
             replicated.placement.epoch = next;
             let annotations = placement_annotations(&replicated.placement);
@@ -158,7 +161,8 @@ impl VolumeMoves {
                 requeue_now()
             });
         };
-        // With this annotation, the volume has no files or only those of an unfinished import.
+        // A volume that awaits a restore is closed to pods. It has no files, or only those of an
+        // unfinished import, so there is nothing to save aside.
         let is_closed = PersistentVolume(&value).awaits_restore();
         match progress.stage {
             Stage::Fenced => {

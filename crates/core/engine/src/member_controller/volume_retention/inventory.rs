@@ -23,9 +23,10 @@ pub struct KeptVersion {
     /// The files on one node, or the copies of a replicated volume with the most advanced first. It
     /// is never empty.
     pub held: Vec<HeldFiles>,
-    /// Whether the first of them is known to have every synced write.
+    /// Whether the first entry of `held` is known to have every synced write.
     pub is_current: bool,
-    /// The nodes without any one of which no such files would be left.
+    /// The nodes that are each essential: without such a node, the remaining files would not be
+    /// known to have every synced write.
     pub needed_nodes: Vec<String>,
 }
 
@@ -56,7 +57,8 @@ impl KeptVersion {
         Vec::from_iter(self.nodes()).join(", ")
     }
 
-    /// Returns one line without control characters, which a worker may have sent.
+    /// Describes the version in one line. Control characters are escaped, because the text may come
+    /// from a worker.
     pub fn describe(&self) -> String {
         let files = self.files();
         let text = format!(
@@ -127,8 +129,10 @@ impl KeptVersion {
     }
 }
 
+/// Whether the first of these copies is known to have every synced write.
+///
 /// As in a Raft election, the most advanced log among a majority of the voters has every committed
-/// entry. The files of a local volume have no rival.
+/// entry. A local volume has only one set of files, so that is always current.
 fn is_current(most_advanced_first: &[&HeldFiles]) -> bool {
     let Some(first) = most_advanced_first.first() else {
         return false;

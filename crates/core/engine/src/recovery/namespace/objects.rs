@@ -25,7 +25,8 @@ const WORKLOADS: [GroupResource; 8] = [
     REPLICATION_CONTROLLERS,
     STATEFUL_SETS,
 ];
-/// What controllers record about one incarnation of an object.
+/// The annotations that controllers have recorded about the saved object, and that would be wrong
+/// on a restored one.
 const STALE_ANNOTATIONS: [&str; 7] = [
     "deployment.kubernetes.io/revision",
     "deprecated.daemonset.template.generation",
@@ -37,18 +38,20 @@ const STALE_ANNOTATIONS: [&str; 7] = [
 ];
 const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 
-/// When an object is restored.
+/// The stages in which objects are restored, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// What pods need, such as Services and NetworkPolicies.
     Configuration,
-    /// The cluster deletes a token's Secret unless its ServiceAccount exists.
+    /// Secrets follow the ServiceAccounts, because the cluster deletes a token's Secret unless its
+    /// ServiceAccount exists.
     Secrets,
-    /// After the data, so that nothing starts empty.
+    /// Workloads follow the data, so that no pod starts with an empty volume.
     Workloads,
-    /// After what they own, which an operator would otherwise generate again.
+    /// Custom resources follow the objects that they own, which an operator would otherwise
+    /// generate again.
     CustomResources,
-    /// Last, because objects may be older than the quota that would now refuse them.
+    /// Quotas come last, because a quota may reject objects that were created before it.
     Quotas,
 }
 
@@ -109,8 +112,8 @@ pub fn has_finished(object: &SavedObject) -> bool {
         || (*resource == JOBS && Job(&object.value).finished().is_some())
 }
 
-/// Returns an object without what the cluster has assigned to it. Two objects are the same to a
-/// restore if these are equal.
+/// Returns an object without the fields that the cluster has assigned to it. A restore treats two
+/// objects as the same if this function returns equal values for them.
 pub fn desired(kind: &Resource, stored: &Value) -> Value {
     let resource = &kind.group_resource;
     let mut object = stored.clone();
@@ -135,7 +138,8 @@ pub fn desired(kind: &Resource, stored: &Value) -> Value {
         remove(&mut object, "/spec", &["clusterIP", "clusterIPs"]);
     } else if *resource == PODS {
         remove(&mut object, "/spec", &["ephemeralContainers", "priority"]);
-        // A field manager owns the node's name only if the pod's author chose it.
+        // Keep the node's name only if the pod's author chose it, in which case a field manager
+        // owns the field. The scheduler's binding leaves it without an owner.
         let mut managers = items(metadata, "managedFields").iter();
         if !managers.any(|manager| manager["fieldsV1"]["f:spec"]["f:nodeName"].is_object()) {
             remove(&mut object, "/spec", &["nodeName"]);
@@ -155,18 +159,23 @@ pub fn desired(kind: &Resource, stored: &Value) -> Value {
     object
 }
 
-/// Returns a form of a workload that creates no more pods of the version that it replaces, or `None`
-/// if its kind needs none. It is marked with the time of the backup until `desired` replaces it.
+/// Returns the form that a workload takes while its files are restored, or `None` if its kind needs
+/// none.
+///
+/// In this form, it creates no more pods of its present version. An annotation with the time of the
+/// backup marks it as unfinished until `desired` replaces it.
 pub fn held(resource: &GroupResource, desired: &Value, saved_at: &str) -> Option<Value> {
     let mut held = desired.clone();
     held["metadata"]["annotations"][UNFINISHED_RESTORE] = saved_at.into();
     if [DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS].contains(resource) {
-        // A rollout would keep the old pods until the new ones are ready.
+        // Scale these to zero, because a rollout would keep the old pods until the new ones are
+        // ready.
         held["spec"]["replicas"] = 0.into();
     } else if ![CRON_JOBS, DAEMON_SETS, STATEFUL_SETS].contains(resource) {
         return None;
     }
-    // The others only get their template, because scaling a StatefulSet down may delete its claims.
+    // The remaining kinds only get the restored template. They are not scaled down, because scaling
+    // a StatefulSet down may delete its claims.
     Some(held)
 }
 

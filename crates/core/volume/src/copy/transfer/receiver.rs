@@ -12,7 +12,8 @@ use crate::copy::{VolumeCopy, WriteFailed};
 use crate::placement::CopyId;
 use crate::{BLOCK_BYTES, Block, Digest};
 
-/// The limit on an encoded snapshot. It fits the most inodes and more than a TiB of blocks.
+/// The size limit of an encoded snapshot. It is enough for a volume with the maximum number of
+/// inodes and more than a TiB of blocks.
 const SNAPSHOT_BYTES_MAX: u64 = 2 << 30;
 
 #[derive(Debug)]
@@ -33,7 +34,7 @@ enum Step {
     Saved,
 }
 
-/// The missing blocks. Each is in one of the sets.
+/// The blocks that a received snapshot still lacks. Each is in exactly one of the three sets.
 #[derive(Debug)]
 struct Fetch {
     snapshot: Bytes,
@@ -61,7 +62,8 @@ impl Transfers {
         incoming.is_some_and(|incoming| incoming.offer.install.is_some())
     }
 
-    /// Whether a task counts on a block or a snapshot that a collection would not know about.
+    /// Whether the transfer relies on a block or a snapshot that no known tree refers to, so that a
+    /// garbage collection would delete it.
     pub(in crate::copy) fn forbids_collection(&self) -> bool {
         let step = self.incoming.as_ref().map(|incoming| &incoming.step);
         matches!(step, Some(Step::Inspecting(_) | Step::Saving | Step::Saved))
@@ -99,13 +101,15 @@ impl VolumeCopy {
                     incoming.source = source;
                     incoming.offer.install = offer.install;
                 }
-                // With a slow link or disk, the source would give up between two requests.
+                // Tell the source that the transfer is still going on. With a slow link or disk, it
+                // would otherwise give up between two requests.
                 if incoming.source == source {
                     self.send(source, Body::WantBlocks(Vec::new()));
                 }
                 return;
             }
-            // The leader's offer matters more than one for repair.
+            // Only an offer from the leader replaces a running transfer, and only if that transfer
+            // is for repair or has an older snapshot.
             let is_better =
                 incoming.offer.install.is_none() || mark.index > incoming.offer.mark.index;
             if offer.install.is_none() || !is_better {
@@ -115,7 +119,9 @@ impl VolumeCopy {
         }
         if self.checkpoints.may_write(self.now) {
             if offer.install.is_some() {
-                // Tasks run in order, so the inspection finds the data of the log among the blocks.
+                // Take a checkpoint first, which turns the data in this copy's log into blocks.
+                // Tasks run in order, so the inspection finds those blocks, and they need not be
+                // fetched.
                 self.checkpoints.request();
             }
             self.transfers.started += 1;
@@ -326,7 +332,8 @@ impl VolumeCopy {
         };
         let SnapshotMark { index, term } = incoming.offer.mark;
         if index > self.applied.index {
-            // Without Raft's message, wait until the log has caught up with the snapshot.
+            // The snapshot is ahead of this copy's log, so only Raft can install it. An offer for
+            // repair has no Raft message, and waits until the log has caught up.
             if let Some(message) = incoming.offer.install.clone() {
                 self.raft(raft::Input::Snapshot(incoming.source.into(), *message));
                 self.end_transfer(index <= self.applied.index);

@@ -17,7 +17,8 @@ const READS_MAX: usize = 8;
 pub(super) struct Outgoing {
     snapshot: Snapshot,
     encoded: Option<Encoded>,
-    /// Raft's message, and the term in which this copy sent it as the leader.
+    /// The Raft message that installs the snapshot, and the term in which this copy made the offer.
+    /// An offer for repair has no message.
     install: Option<raft::Message>,
     term: u64,
     /// The highest block that the receiver has asked for.
@@ -65,7 +66,7 @@ impl VolumeCopy {
 
     pub(in crate::copy) fn snapshot_wanted(&mut self, by: CopyId, after: u64) {
         if self.checkpoints.stable().mark.index <= after {
-            // The other copy asks again.
+            // This copy has no newer checkpoint yet, so take one. The other copy will ask again.
             self.checkpoints.request();
         } else if !self.transfers.outgoing.contains_key(&by) {
             self.offer(by, None);
@@ -153,8 +154,11 @@ impl VolumeCopy {
         }
     }
 
-    /// Keeps the writer's calls waiting while a copy catches up, because the majority may need it.
-    /// The receiver asks for blocks in ascending order, and for more only after it has stored some.
+    /// Extends the deadlines of the writer's calls while a copy is catching up, because the
+    /// majority may need that copy.
+    ///
+    /// The receiver asks for blocks in ascending order, and asks for more only after it has stored
+    /// some. A request for a higher block therefore proves progress.
     fn note_progress(&mut self, by: CopyId, wanted: &[Block]) {
         let last = wanted.last().copied();
         if let Some(outgoing) = self.transfers.outgoing.get_mut(&by)
