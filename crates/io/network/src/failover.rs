@@ -16,10 +16,10 @@ use coracle_api::typed::{Node, Workload};
 use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use coracle_api::workload::pod::{is_declared, is_terminal};
 use coracle_api::workload::taint::UNREACHABLE;
-use coracle_api::{Fields, Object, ObjectKey, Revision};
+use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
 use coracle_runtime::ByteStream;
-use coracle_store::View;
+use coracle_store::{Change, View};
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
@@ -80,38 +80,71 @@ fn suspect_since(node: &Object) -> Option<Timestamp> {
     taints.filter_map(|taint| taint.time_added).min()
 }
 
-/// The nodes whose pods may still be recovering from an outage.
-#[derive(Clone, Debug, Default)]
-struct Outages {
-    /// When each node last became suspect.
-    began: BTreeMap<Arc<str>, Timestamp>,
+/// Returns the changes of a resource, as far back as the watch window reaches.
+fn recent_changes(view: &View, resource: &GroupResource) -> Vec<Change> {
+    view.changes_after(resource, Revision(0))
+        .or_else(|expired| view.changes_after(resource, expired.oldest))
+        .unwrap_or_default()
 }
 
+/// The last time that a node was suspect.
+#[derive(Debug)]
+struct Outage {
+    began: Timestamp,
+    /// The pods that the node has, and those that have recently been deleted from it.
+    pods: Vec<Arc<Object>>,
+}
+
+/// The nodes whose pods may still be recovering from an outage.
+#[derive(Debug)]
+struct Outages(BTreeMap<Arc<str>, Outage>);
+
 impl Outages {
-    /// Also reads the recent history of the Nodes. A member that restarts or is removed is no longer
-    /// suspect, but its pods are not ready yet.
+    /// Also reads the recent history. A member that restarts or is removed is no longer suspect,
+    /// but its pods are not ready yet, and an evicted pod may be gone before another serves.
     fn of(view: &View) -> Self {
-        let history = view
-            .changes_after(&NODES, Revision(0))
-            .or_else(|expired| view.changes_after(&NODES, expired.oldest))
-            .unwrap_or_default();
+        let history = recent_changes(view, &NODES);
         let earlier = history.iter().filter_map(|change| change.old.as_ref());
-        let mut began = BTreeMap::new();
+        let mut outages = BTreeMap::new();
         for node in earlier.chain(view.list(&NODES, None)) {
-            began.extend(suspect_since(node).map(|since| (Arc::clone(&node.key().name), since)));
+            if let Some(began) = suspect_since(node) {
+                let pods = Vec::new();
+                outages.insert(Arc::clone(&node.key().name), Outage { began, pods });
+            }
         }
-        Self { began }
+        if outages.is_empty() {
+            return Self(outages);
+        }
+
+        let history = recent_changes(view, &PODS);
+        let deletions = history.iter().filter(|change| change.new.is_none());
+        let deleted = deletions.filter_map(|change| change.old.as_ref());
+        for pod in deleted.chain(view.list(&PODS, None)) {
+            if let Some(outage) = outages.get_mut(pod.attribute("spec.nodeName")) {
+                outage.pods.push(Arc::clone(pod));
+            }
+        }
+        Self(outages)
     }
 
-    /// Returns the start of the earliest outage whose pods may still be being replaced.
-    fn replacing_since(&self, now: Timestamp) -> Option<Timestamp> {
-        let starts = self.began.values().copied();
-        starts.filter(|began| now < *began + FAILOVER_MAX).min()
+    /// Returns the start of the earliest outage that has hit a selected pod, and whose pods may
+    /// still be being replaced.
+    fn replacing_since(
+        &self,
+        is_selected: impl Fn(&Object) -> bool,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        self.0
+            .values()
+            .filter(|outage| now < outage.began + FAILOVER_MAX)
+            .filter(|outage| outage.pods.iter().any(|pod| is_selected(pod)))
+            .map(|outage| outage.began)
+            .min()
     }
 
     /// Whether a node's outage has begun or ended only recently.
     fn disturbs(&self, view: &View, node: &str, now: Timestamp) -> bool {
-        self.began.get(node).is_some_and(|began| {
+        self.0.get(node).is_some_and(|Outage { began, .. }| {
             let ended = record_of(view, node).and_then(|record| record.ready_since);
             now < ended.map_or(*began, |ended| ended.max(*began)) + FAILOVER_MAX
         })
@@ -120,15 +153,15 @@ impl Outages {
 
 /// Keeps the [`Outages`] until a Node changes, because each held connection asks again and again.
 #[derive(Debug, Default)]
-pub(crate) struct OutageCache(Mutex<Option<(Revision, Outages)>>);
+pub(crate) struct OutageCache(Mutex<Option<(Revision, Arc<Outages>)>>);
 
 impl OutageCache {
-    fn get(&self, view: &View) -> Outages {
+    fn get(&self, view: &View) -> Arc<Outages> {
         let revision = view.last_change(&NODES);
         let mut cached = self.0.lock();
         cached.take_if(|(read_at, _)| *read_at < revision);
-        let (_, outages) = cached.get_or_insert_with(|| (revision, Outages::of(view)));
-        outages.clone()
+        let (_, outages) = cached.get_or_insert_with(|| (revision, Arc::new(Outages::of(view))));
+        Arc::clone(outages)
     }
 }
 
@@ -143,15 +176,16 @@ pub(crate) fn expects_replacement(
 ) -> bool {
     let outages = cache.get(view);
     let is_disturbed = |node: &str| outages.disturbs(view, node, now);
-    if selector.is_empty() || !outages.began.keys().any(|node| is_disturbed(node)) {
+    if selector.is_empty() || !outages.0.keys().any(|node| is_disturbed(node)) {
         return false;
     }
-    let replacing_since = outages.replacing_since(now);
     let is_selected = |pod: &Object| {
         let labels = &pod.metadata().labels;
         let mut wanted = selector.iter();
-        wanted.all(|(name, value)| labels.get(name) == Some(value))
+        *pod.key().namespace == *namespace
+            && wanted.all(|(name, value)| labels.get(name) == Some(value))
     };
+    let replacing_since = outages.replacing_since(is_selected, now);
     let pods: Vec<&Arc<Object>> = view
         .list(&PODS, Some(namespace))
         .filter(|pod| is_selected(pod))
@@ -264,7 +298,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::view_of;
+    use crate::testing::view_after_deleting;
 
     /// When the node `silent` became suspect.
     const SUSPECTED: Duration = Duration::from_hours(1);
@@ -290,8 +324,19 @@ mod tests {
         })
     }
 
-    /// Whether a Service that selects this object waits, so long after the suspicion.
+    /// Whether a Service that selects this object waits, so long after the suspicion. One of its
+    /// pods has been evicted from the silent node.
     fn waits(object: Value, after: Duration) -> bool {
+        waits_after_eviction_of("web", object, after)
+    }
+
+    /// Like [`waits`], but the evicted pod belonged to the application `app`.
+    fn waits_after_eviction_of(app: &str, object: Value, after: Duration) -> bool {
+        let evicted = json!({
+            "kind": "Pod",
+            "metadata": {"namespace": "default", "name": "evicted", "labels": {"app": app}},
+            "spec": {"nodeName": "silent"},
+        });
         let taint = json!({"key": UNREACHABLE, "effect": "NoSchedule", "timeAdded": at(SUSPECTED).rfc3339()});
         let node = json!({
             "kind": "Node",
@@ -300,7 +345,7 @@ mod tests {
             "status": {"declaredFeatures": [FEATURE_FAST_FAILOVER]},
         });
         let selector = BTreeMap::from([("app".into(), "web".into())]);
-        let view = view_of(&[node, object]);
+        let view = view_after_deleting(&[node, object, evicted.clone()], &[evicted]);
         expects_replacement(
             &view,
             &OutageCache::default(),
@@ -315,6 +360,14 @@ mod tests {
         for step in [pod("silent", Duration::ZERO), set(1), pod("", SUSPECTED)] {
             assert!(waits(step.clone(), Duration::ZERO), "{step}");
             assert!(!waits(step.clone(), FAILOVER_MAX), "{step}");
+        }
+    }
+
+    #[test]
+    fn a_service_that_had_no_pod_on_the_silent_node_does_not_wait_for_its_new_ones() {
+        for step in [set(1), pod("", SUSPECTED), pod("healthy", SUSPECTED)] {
+            let waits = waits_after_eviction_of("shop", step.clone(), Duration::ZERO);
+            assert!(!waits, "{step}");
         }
     }
 

@@ -41,15 +41,24 @@ fn resource(kind: &str) -> GroupResource {
 /// The view of a store that has these objects.
 #[track_caller]
 pub(crate) fn view_of(objects: &[Value]) -> View {
+    view_after_deleting(objects, &[])
+}
+
+/// The view of a store that had these objects, until `deleted` were deleted from among them.
+#[track_caller]
+pub(crate) fn view_after_deleting(objects: &[Value], deleted: &[Value]) -> View {
     let mut store = Store::new(StoreOptions::default());
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let put = |object: &Value| {
+    let key_of = |object: &Value| {
         let meta = &object["metadata"];
-        let key = ObjectKey::new(
+        ObjectKey::new(
             resource(&text(&object["kind"])),
             &text(&meta["namespace"]),
             &text(&meta["name"]),
-        );
+        )
+    };
+    let put = |object: &Value| {
+        let key = key_of(object);
         let attribute = |field: &str| (format!("spec.{field}"), text(&object["spec"][field]));
         let address = ("status.podIP".to_owned(), text(&object["status"]["podIP"]));
         let attributes = Attributes::from([attribute("clusterIP"), attribute("nodeName"), address]);
@@ -59,20 +68,24 @@ pub(crate) fn view_of(objects: &[Value]) -> View {
             attributes,
         }
     };
-    let transaction = Transaction {
-        writes: objects.iter().map(put).collect(),
+    let delete = |object: &Value| Write::Delete {
+        key: key_of(object),
+    };
+    let transaction = |writes: Vec<Write>| Transaction {
+        writes,
         ..Transaction::default()
     };
-    store
-        .apply(
-            1,
-            &Entry {
-                time: Timestamp::EPOCH,
-                transactions: vec![transaction],
-            },
-        )
-        .remove(0)
-        .unwrap();
+    let mut transactions = vec![transaction(objects.iter().map(put).collect())];
+    if !deleted.is_empty() {
+        transactions.push(transaction(deleted.iter().map(delete).collect()));
+    }
+    let entry = Entry {
+        time: Timestamp::EPOCH,
+        transactions,
+    };
+    for applied in store.apply(1, &entry) {
+        applied.unwrap();
+    }
     store.view()
 }
 
