@@ -135,8 +135,15 @@ impl Controller for ReplicaSetController {
             if waited >= DISMISSAL_DELAY
                 && let Some(dismissal) = moves::dismiss_stand_in(context, &set, &counts)
             {
+                let is_refused =
+                    |action: &Action| context.refusals.message(action.target()).is_some();
+                let is_stuck = dismissal.iter().any(is_refused);
                 actions.extend(dismissal);
-                return actions.into();
+                // The dismissal changes the counts, so the rest waits for the next reconcile. But
+                // it must not wait for a dismissal that a webhook or a policy keeps refusing.
+                if !is_stuck {
+                    return actions.into();
+                }
             }
             if waited >= MOVE_TIME_MAX {
                 actions.extend(moves::cancel(context, &set));

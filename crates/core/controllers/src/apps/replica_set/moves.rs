@@ -76,10 +76,12 @@ pub(super) fn dismiss_stand_in(
     // The pods of a node that was lost or has restarted take a while to become available again.
     let original = waiting(context, set).find(|it| it.has_stand_in() && is_available(it))?;
     let node = &original.pod.spec.node_name;
+    // While the mark stays, the set would replace each stand-in that it deletes.
+    let can_unmark = context.refusals.message(original.object.key()).is_none();
     let stand_in = pods(context, set)
         .filter(|it| it.is_active() && !it.is_moving() && it.pod.spec.node_name != *node)
         .max_by_key(|it| (it.object.metadata().creation_timestamp, !is_available(it)))
-        .filter(|_| counts.active >= counts.desired);
+        .filter(|_| can_unmark && counts.active >= counts.desired);
     let Some(stand_in) = stand_in else {
         return Some(vec![unmark(original)]);
     };
@@ -101,10 +103,12 @@ fn unmark(entry: &PodEntry) -> Action {
 /// Ends the moves that wait. Their sets then have surplus pods, and the unavailable ones go first.
 pub(super) fn cancel(context: Context<'_>, set: &Owner<'_>) -> Vec<Action> {
     let cancel = |entry: &PodEntry| {
-        let message = if entry.has_stand_in() {
-            "The pod has not become available again since its node returned"
-        } else {
+        let message = if !entry.has_stand_in() {
             "The pod stays, because no replacement has become available"
+        } else if entry.is_available(min_ready(set.value), context.now.wall) {
+            "The pod's node has returned, but its stand-in could not be deleted"
+        } else {
+            "The pod has not become available again since its node returned"
         };
         unmark(entry).then(warning(&entry.object, "FailedMove", message))
     };

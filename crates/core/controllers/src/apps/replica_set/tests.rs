@@ -350,3 +350,41 @@ fn a_set_without_a_surge_replaces_a_writer_of_unfenced_files_only_after_its_exit
     h.advance(MOVE_CHECK_INTERVAL);
     assert_eq!(h.world.names(&PODS).len(), 1);
 }
+
+/// A set of one replica after a false alarm: the node of `original` responds again, and `stand-in`
+/// runs on another. The API server refuses the actions whose summary starts with `refused`.
+fn after_a_false_alarm(refused: &str) -> Harness {
+    let mut h = Harness::new(
+        vec![Box::new(controller())],
+        r#"
+        node/a        Ready=True
+        node/b        Ready=True
+        rs/web        replicas=1
+        pod/original  owner=rs/web ready=true node=a metadata.uid=u metadata.annotations={"coracle.dev/moving":"u/stand-in"}
+        pod/stand-in  owner=rs/web ready=true node=b
+        "#,
+    );
+    h.world.refuse = Some((refused.to_owned(), "a policy forbids it"));
+    h.advance(DISMISSAL_DELAY * 2);
+    h
+}
+
+#[test]
+fn a_set_scales_while_the_deletion_of_its_stand_in_is_refused() {
+    let mut h = after_a_false_alarm("delete Pod/stand-in");
+    h.change("rs/web replicas=0");
+    h.advance(Duration::from_mins(1));
+    let log = &h.world.log;
+    assert!(log.contains("delete Pod/original"), "{log}");
+    assert_eq!(h.status("rs/web", "observedGeneration"), "2", "{log}");
+}
+
+#[test]
+fn a_set_whose_pod_cannot_be_unmarked_scales_and_does_not_replace_its_stand_in_again_and_again() {
+    let mut h = after_a_false_alarm("patch Pod/original");
+    h.change("rs/web replicas=3");
+    h.advance(Duration::from_mins(1));
+    assert_eq!(h.status("rs/web", "replicas"), "3", "{}", h.world.log);
+    let deletions = h.world.log.matches("delete Pod/").count();
+    assert_eq!(deletions, 1, "{}", h.world.log);
+}
