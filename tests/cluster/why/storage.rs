@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle::ClusterClock;
 use coracle::testing::Script;
-use coracle_why::Verdict;
+use coracle_why::{Overview, Verdict};
 
 use super::{
     CLAIM, apply_and_settle, assert_fails, builder, fetch_json, object, pod, spec, why,
@@ -155,5 +155,23 @@ async fn a_volume_that_the_node_cannot_mount_is_named() {
         })
         .await;
         cluster.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_does_not_call_a_path_that_all_machines_share_a_single_copy() {
+    for (mode, risks) in [("ReadWriteOnce", 1), ("ReadWriteMany", 0)] {
+        let cluster = builder().members(3).start().await.unwrap();
+        let modes = format!("accessModes: [{mode}]");
+        let volume =
+            format!("spec: {{{modes}, capacity: {{storage: 1Gi}}, hostPath: {{path: /mnt/nas}}}}");
+        let claim = format!(
+            "spec: {{{modes}, resources: {{requests: {{storage: 1Gi}}}}, storageClassName: '', volumeName: web}}"
+        );
+        let manifest =
+            object("PersistentVolume", &volume) + &object("PersistentVolumeClaim", &claim);
+        apply_and_settle(&cluster, &manifest).await;
+        let status: Overview = fetch_json(&cluster, None, "status").await.unwrap();
+        assert_eq!(status.claim_risks.len(), risks, "{:?}", status.claim_risks);
     }
 }

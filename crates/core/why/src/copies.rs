@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
+use coracle_api::storage::data::Place;
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, storage};
 use coracle_base::majority;
@@ -116,10 +117,7 @@ fn risk_of(view: &AuthorizedView<'_>, object: &Object) -> Option<Risk> {
         let observed = observe(view, &replicated)?;
         return Risk::of_copies(&replicated.placement, &observed);
     }
-    let spec = volume.spec();
-    let is_on_one_node =
-        volume.local_node().is_some() || spec.local().exists() || spec.host_path().exists();
-    is_on_one_node.then_some(Risk::OneCopy)
+    (volume.place() == Place::Machine).then_some(Risk::OneCopy)
 }
 
 /// Returns the state of a volume's nodes, or `None` if the caller may not read them. A member that
