@@ -3,7 +3,7 @@
 //! A running pod is not affected when one of them is deleted, but its replacement could not start.
 
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
-use coracle_api::typed::{Container, KeySelector, KeySource, KeyToPath, PodSpec};
+use coracle_api::typed::{KeySelector, KeySource, KeyToPath, PodSpec};
 use coracle_api::{GroupResource, ObjectKey};
 use coracle_scheduler::Stay;
 use coracle_store::View;
@@ -65,12 +65,8 @@ pub(super) fn first_missing(view: &View, namespace: &str, spec: PodSpec<'_>) -> 
             references.extend(Reference::of_key(SECRETS, source.secret_key_ref()));
         }
     }
+    // A node sets up every volume before it starts the pod, even one that no container mounts.
     for volume in spec.volumes() {
-        let containers = spec.init_and_main_containers();
-        let mut mounts = containers.flat_map(Container::volume_mounts);
-        if !mounts.any(|mount| mount.name() == volume.name()) {
-            continue;
-        }
         references.extend(Reference::of_source(CONFIG_MAPS, volume.config_map()));
         references.extend(Reference::of_source(SECRETS, volume.secret()));
         for source in volume.projected().sources() {
@@ -80,4 +76,20 @@ pub(super) fn first_missing(view: &View, namespace: &str, spec: PodSpec<'_>) -> 
     }
     let mut references = references.into_iter();
     references.find_map(|reference| reference.missing(view, namespace))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::World;
+
+    #[test]
+    fn a_volume_needs_its_object_even_if_no_container_mounts_it() {
+        let volume = json!({"name": "settings", "configMap": {"name": "deleted"}});
+        let spec = json!({"containers": [{"name": "web"}], "volumes": [volume]});
+        let missing = first_missing(&World::new("").view(), "default", PodSpec(&spec));
+        assert!(matches!(missing, Some(Stay::MissingObject(_))));
+    }
 }
