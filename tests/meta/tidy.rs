@@ -223,7 +223,7 @@ fn no_test_passes_by_panicking() {
     );
 }
 
-/// `.ci/run` recognizes slow tests by their reason, and runs them with the command that it names.
+/// `.ci/run` runs every ignored test, so a test cannot be ignored for being broken.
 #[test]
 fn only_slow_tests_are_ignored_and_they_name_their_command() {
     const SLOW: &str = r#"#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]"#;

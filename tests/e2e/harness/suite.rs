@@ -22,8 +22,7 @@ use super::{needs, panics};
 
 /// With the value `all`, an unmet requirement fails a test. Otherwise the runner ignores that test.
 const REQUIRE: &str = "CORACLE_TESTS_REQUIRE";
-/// The reason given for ignoring tests other than the smoke tests. `.ci/run` accepts no other
-/// reason.
+/// The reason given for ignoring tests other than the smoke tests.
 const SLOW_TEST: &str = "slow; run `cargo test --workspace --tests -- --ignored`";
 /// The time after which a test that is still running is reported, as in libtest.
 const SLOW: Duration = Duration::from_mins(1);

@@ -23,12 +23,19 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt
 /// Longer than anything here takes on any machine, so a test that waits this long has failed.
 const TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Lets the tests compile each guest once. It starts empty, because some tests observe a
-/// compilation.
+/// Lets the tests compile each guest once. Each run starts with an empty directory, because some
+/// tests observe a compilation. Under nextest, a run consists of one process for each test.
 static CODE_CACHE: LazyLock<PathBuf> = LazyLock::new(|| {
-    let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("guest-code");
-    let _ = std::fs::remove_dir_all(&directory);
-    directory
+    let all = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("guest-code");
+    let Some(run) = std::env::var_os("NEXTEST_RUN_ID") else {
+        let _ = std::fs::remove_dir_all(&all);
+        return all;
+    };
+    let runs = std::fs::read_dir(&all).into_iter().flatten().flatten();
+    for earlier in runs.filter(|entry| entry.file_name() != run) {
+        let _ = std::fs::remove_dir_all(earlier.path());
+    }
+    all.join(run)
 });
 
 #[derive(Debug, Default)]
