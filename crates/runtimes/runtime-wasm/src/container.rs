@@ -51,6 +51,9 @@ use crate::wasi::stdio::Log;
 
 /// How long a stopping container waits for a guest that is blocked on a slow disk or a pipe.
 const FILE_MAX: Duration = Duration::from_secs(1);
+/// The most failures of one container that wait for their files and lines. Each keeps its error in
+/// memory, and a guest may fail much faster than its lines are looked up.
+const PENDING_LOGS_MAX: usize = 8;
 
 /// A Wasm container, from its creation until its removal.
 #[derive(Debug)]
@@ -354,7 +357,8 @@ impl Container {
     }
 
     /// Logs a failed request or call without waiting. If the lines of its backtrace have to be
-    /// looked up, another task logs it afterwards. Failures in the meantime get only cached lines.
+    /// looked up, another task logs it afterwards. Beyond [`PENDING_LOGS_MAX`] such tasks, a
+    /// failure gets only cached lines.
     pub(crate) fn log_failure(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
@@ -370,14 +374,15 @@ impl Container {
         if let Some(symbols) = shared.symbolizer.cached(&stack) {
             return write(&symbols);
         }
-        let mut pending = self.account.observer.pending_log.lock();
-        if pending.as_ref().is_some_and(|task| !task.is_finished()) {
+        let mut pending = self.account.observer.pending_logs.lock();
+        pending.retain(|task| !task.is_finished());
+        if pending.len() == PENDING_LOGS_MAX {
             drop(pending);
             return write(&Symbols::default());
         }
         let container = Arc::clone(self);
         let owned = Arc::clone(shared);
-        *pending = Some(shared.io.spawn(async move {
+        pending.push(shared.io.spawn(async move {
             let symbols = container.symbols(&owned, stack).await;
             write(&symbols);
         }));
@@ -481,8 +486,8 @@ pub(crate) async fn run(
         },
     };
     // The log must be complete when the exit is reported.
-    let pending_log = container.account.observer.pending_log.lock().take();
-    if let Some(task) = pending_log {
+    let pending_logs = std::mem::take(&mut *container.account.observer.pending_logs.lock());
+    for task in pending_logs {
         let _ = task.await;
     }
     // A guest that was killed for its memory use is reported as out of memory, however it failed.

@@ -30,8 +30,8 @@ use wasmtime_wasi_http::WasiBody;
 pub(crate) struct Observer {
     pub(crate) requests: HttpMonitor,
     pub(crate) backlog: backlog::Backlog,
-    /// The last task that was started to log a failure once its lines have been looked up.
-    pub(crate) pending_log: Mutex<Option<JoinHandle<()>>>,
+    /// The tasks that each log a failure once its lines have been looked up.
+    pub(crate) pending_logs: Mutex<Vec<JoinHandle<()>>>,
     /// `None` if tracing is off.
     tracer: Option<Box<ContainerTracer>>,
     #[cfg(feature = "diagnostics")]

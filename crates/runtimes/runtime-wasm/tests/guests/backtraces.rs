@@ -128,6 +128,25 @@ fn each_failed_call_has_its_line_in_the_log_but_not_in_the_callers_error() {
     }
 }
 
+#[test]
+fn a_call_that_fails_during_the_lookup_for_another_has_its_line_too() {
+    let library = format!(
+        r#"(component
+            (core module $m {} (func (export "one") unreachable) (func (export "two") unreachable))
+            (core instance $i (instantiate $m))
+            (func (export "one") (canon lift (core func $i "one")))
+            (func (export "two") (canon lift (core func $i "two"))))"#,
+        debug_sections()
+    );
+    let world = World::new();
+    let id = world.launch(&library, |_| ());
+    let library = running(&world);
+    let both = futures_util::future::join(wave(&library, "one()"), wave(&library, "two()"));
+    let (one, two) = block_on(both);
+    assert!(one.is_err() && two.is_err());
+    world.wait_for_log_times(&id, "stderr", "at shop.c:42", 2);
+}
+
 /// A line is looked up by its offset, and a command never leaves the code that it started on.
 #[test]
 fn quick_code_has_offsets_if_its_module_has_line_numbers() {
