@@ -187,7 +187,8 @@ impl User {
         });
     }
 
-    /// Waits as `coracle apply --wait` does.
+    /// Waits until the status of each object says that it is ready. Unlike `coracle apply --wait`,
+    /// it does not wait until Services list a workload's pods, or until their ports are open.
     #[track_caller]
     pub(crate) fn until_ready(&self, what: &str) {
         let resource = resource(what).group_resource;
