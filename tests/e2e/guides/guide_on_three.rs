@@ -36,7 +36,8 @@ fn walk(runs: &RuntimeKind) {
     let registry = Registry::private();
     let mut walk = Walk {
         runs,
-        machines: runs.machines(),
+        // By default, a lost machine's pods that have stand-ins are evicted after half a minute.
+        machines: runs.machines(&["--pod-toleration", "1s"]),
     };
     walk.four_replicas_are_spread_over_the_machines();
     walk.the_service_balances_the_requests();

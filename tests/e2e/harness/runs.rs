@@ -37,9 +37,9 @@ impl RuntimeKind {
         Self::Containers(Containers { machines, image })
     }
 
-    /// Starts three machines that run such pods.
+    /// Starts three machines that run such pods. The first gets `settings` as further arguments.
     #[track_caller]
-    pub(crate) fn machines(&self) -> [Cluster; 3] {
+    pub(crate) fn machines(&self, settings: &[&str]) -> [Cluster; 3] {
         let names: [String; 3] = match self {
             Self::Wasm => ["first", "second", "third"].map(str::to_owned),
             Self::Containers(containers) => containers
@@ -53,7 +53,8 @@ impl RuntimeKind {
             "/var/run/docker.sock"
         };
         let of = |machine: usize| ["--name", names[machine].as_str(), "--docker", docker];
-        machines::three([&of(0), &of(1), &of(2)])
+        let first = [&of(0)[..], settings].concat();
+        machines::three([&first, &of(1), &of(2)])
     }
 
     /// The name of a machine's node.

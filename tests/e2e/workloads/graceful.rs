@@ -38,7 +38,7 @@ fn a_machine_failure_loses_only_its_own_requests_with_containers() {
 }
 
 fn planned_disruptions_lose_no_request(runs: &RuntimeKind) {
-    let mut machines = runs.machines();
+    let mut machines = runs.machines(&[]);
     deploy(runs, &machines, 0);
     let kubectl = |arguments: &str| machines[0].kubectl(arguments);
     let rolled_out = || kubectl("rollout status deployment express-api-deployment --timeout=60s");
@@ -71,7 +71,8 @@ fn planned_disruptions_lose_no_request(runs: &RuntimeKind) {
 }
 
 fn a_machine_failure_loses_only_its_own_requests(runs: &RuntimeKind) {
-    let mut machines = runs.machines();
+    // By default, a lost machine's pods that have stand-ins are evicted after half a minute.
+    let mut machines = runs.machines(&["--pod-toleration", "1s"]);
     machines[0]
         .coracle(&["settings", "--node-grace", NODE_GRACE])
         .ok();

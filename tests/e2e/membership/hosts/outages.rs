@@ -199,6 +199,12 @@ fn a_log_entry_that_takes_seconds_to_cross_a_slow_link_arrives() {
 
 fn pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again() {
     let machines = Machines::up();
+    // By default, a lost machine's pods that have stand-ins are evicted after half a minute.
+    let settings = ["settings", "--node-grace", "4s", "--pod-toleration", "2s"];
+    machines
+        .hosts
+        .run_on(0, &machines.members[0], &settings)
+        .ok();
     // Pods that stop at once would hide a node that does not wait for them.
     let manifest = format!(
         "{CONFIG_MAP}\n---\n{DEPLOYMENT}        lifecycle: {{preStop: {{sleep: {{seconds: 2}}}}}}\n"
