@@ -21,10 +21,9 @@ fn help(name: &str) -> Option<String> {
         .arg("--help")
         .output()
         .expect("the binary runs");
-    output
-        .status
-        .success()
-        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    // The usage lines have the name of the file that runs.
+    let help = String::from_utf8_lossy(&output.stdout).replace("coracle-under-test", "coracle");
+    output.status.success().then_some(help)
 }
 
 /// Returns the commands that a help lists. They follow the usage, each under a heading.
