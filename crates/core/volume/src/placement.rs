@@ -11,7 +11,7 @@ mod rules;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use coracle_base::{Timestamp, majority};
+use coracle_base::{OrderBy as _, Timestamp, majority};
 use serde::{Deserialize, Serialize};
 
 /// The number of copies that a volume has if there are enough nodes.
@@ -309,6 +309,23 @@ impl Placement {
     /// The copies that are not leaving.
     pub fn staying(&self) -> impl Iterator<Item = &PlacedCopy> {
         self.copies.iter().filter(|copy| copy.leaving.is_none())
+    }
+
+    /// The copies that can be asked for the volume's files, with the writer first.
+    ///
+    /// These include a leaving copy that still writes or votes. Until its replacement has caught up,
+    /// it may be the only one with the files.
+    pub fn holders(&self) -> Vec<&PlacedCopy> {
+        let is_writer = |copy: &PlacedCopy| self.writer == Some(copy.id);
+        // A revival has given up the voters of an earlier incarnation.
+        let votes = |copy: &PlacedCopy| {
+            self.roster.incarnation == self.incarnation && self.roster.voters.contains(&copy.id)
+        };
+        let mut holders: Vec<&PlacedCopy> = self.copies.iter().collect();
+        holders.retain(|copy| self.copy_on(&copy.node) == Some(*copy));
+        holders.retain(|copy| copy.leaving.is_none() || is_writer(copy) || votes(copy));
+        holders.order_by_key(|copy| (!is_writer(copy), copy.leaving.is_some()));
+        holders
     }
 
     /// Whether a staying copy is meant to vote. The writer always is, because it has to lead.

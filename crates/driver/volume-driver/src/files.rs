@@ -195,9 +195,12 @@ impl CopyFiles {
             .and_then(|copy| copy.label.clone());
         drop(stored);
         let placement = &volume.placement;
-        let voters = placement
-            .staying()
-            .filter(|copy| placement.should_vote(copy.id));
+        let mut voters: Vec<_> = placement.staying().collect();
+        voters.retain(|copy| placement.should_vote(copy.id));
+        // If all copies are leaving, they keep their votes.
+        if voters.is_empty() {
+            voters = placement.holders();
+        }
         let incarnation = match placement.copy(name.identity.copy) {
             Some(copy) if placement.founder != Some(copy.id) => copy.incarnation,
             _ => placement.incarnation,
@@ -216,7 +219,7 @@ impl CopyFiles {
             claim: volume.claim.clone(),
             listed: listed.unwrap_or(&call.at).clone(),
             spec: spec.cloned().unwrap_or_default(),
-            voters: voters.map(|copy| copy.node.clone()).collect(),
+            voters: voters.iter().map(|copy| copy.node.clone()).collect(),
             incarnation,
         };
         if before.as_ref() == Some(&label) {

@@ -154,7 +154,9 @@ pub(super) fn refuse_move(volume: &Value, claim: &Claim, to: &str) -> Result<()>
     let Some(replicated) = ReplicatedVolume::of(PersistentVolume(volume)) else {
         return Ok(());
     };
-    let nodes: Vec<&str> = replicated.placement.staying().map(|it| &*it.node).collect();
+    let holders = replicated.placement.holders();
+    let mut nodes: Vec<&str> = holders.iter().map(|it| &*it.node).collect();
+    nodes.sort_unstable();
     bail!(
         "the claim {} is replicated on {}, and follows its pods; to run them on {to}, \
          set `nodeName` in their template, or drain their node",

@@ -69,6 +69,11 @@ impl Cluster {
             .collect()
     }
 
+    fn holders(&self) -> Vec<&str> {
+        let holders = self.placement.holders();
+        holders.iter().map(|copy| &*copy.node).collect()
+    }
+
     fn voting_nodes(&self) -> Vec<&str> {
         let voters = self.placement.roster.voters.iter();
         voters
@@ -211,6 +216,31 @@ fn files_stay_until_the_group_has_recorded_that_their_copy_left() {
     assert!(!cluster.placement.is_obsolete(files));
     cluster.settle();
     assert!(cluster.placement.is_obsolete(files));
+}
+
+#[test]
+fn a_leaving_copy_holds_the_files_until_it_has_lost_its_vote() {
+    let mut cluster = Cluster::of(&["a"]);
+    cluster.observed.demand = Demand::Nowhere;
+    cluster.join("b");
+    cluster.observed.nodes.get_mut("a").unwrap().leaving = true;
+    cluster.reconcile();
+    assert_eq!(cluster.holders(), ["b", "a"]);
+
+    // The replacement is removed before it has received anything.
+    cluster.observed.nodes.remove("b");
+    cluster.reconcile();
+    assert_eq!(cluster.placement.staying().count(), 0);
+    assert_eq!(cluster.holders(), ["a"]);
+}
+
+#[test]
+fn the_copies_that_a_revival_gives_up_do_not_hold_the_files() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]);
+    cluster.close("a");
+    cluster.close("b");
+    cluster.placement = cluster.placement.revive("c", &cluster.observed).unwrap();
+    assert_eq!(cluster.holders(), ["c"]);
 }
 
 #[test]

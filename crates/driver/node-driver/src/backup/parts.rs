@@ -362,9 +362,8 @@ fn holders_of(value: &Value) -> Option<Vec<String>> {
     let Some(ReplicatedVolume { placement, .. }) = ReplicatedVolume::of(volume) else {
         return Some(Vec::new());
     };
-    let mut nodes: Vec<String> = placement.staying().map(|copy| copy.node.clone()).collect();
-    // The writer's copy is the least likely to lag.
-    nodes.order_by_key(|node| placement.writer_node() != Some(node.as_str()));
+    let holders = placement.holders();
+    let nodes = holders.iter().map(|copy| copy.node.clone()).collect();
     // A volume that has never had a writer is empty.
     (placement.epoch > 0).then_some(nodes)
 }

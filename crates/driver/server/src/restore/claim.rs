@@ -456,8 +456,7 @@ pub fn current_node(volume: &Value) -> Option<String> {
     let Some(ReplicatedVolume { placement, .. }) = ReplicatedVolume::of(volume) else {
         return volume.local_node().map(str::to_owned);
     };
-    let first = placement.staying().next().map(|copy| copy.node.as_str());
-    placement.writer_node().or(first).map(str::to_owned)
+    placement.holders().first().map(|copy| copy.node.clone())
 }
 
 /// Says where a volume is after a request has failed. Its claim is the sentence's subject.
