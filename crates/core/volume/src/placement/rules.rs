@@ -326,6 +326,19 @@ impl Placement {
             .filter(must_leave)
             .map(|copy| copy.id)
             .collect();
+        // A leaving copy never becomes the writer again, and the mark cannot be taken back. So the
+        // last copies that work stay on their leaving nodes until another node can take over.
+        let has_room = |node: &String| self.has_room_on(node, observed);
+        let has_successor = self.staying().any(|copy| !retired.contains(&copy.id))
+            || observed.nodes.keys().any(has_room);
+        if !has_successor {
+            let is_gone = |copy: &PlacedCopy| {
+                copy.store.is_none()
+                    || !observed.nodes.contains_key(&copy.node)
+                    || observed.state_of(copy) == Some(CopyState::Lost)
+            };
+            retired.retain(|id| self.copy(*id).is_some_and(is_gone));
+        }
         if retired.is_empty() {
             retired.extend(self.surplus(observed));
         }

@@ -219,6 +219,23 @@ fn files_stay_until_the_group_has_recorded_that_their_copy_left() {
 }
 
 #[test]
+fn the_last_copies_leave_only_when_another_node_can_take_over() {
+    for nodes in [&["a"][..], &["a", "b", "c"]] {
+        let mut cluster = Cluster::of(nodes);
+        for node in cluster.observed.nodes.values_mut() {
+            node.leaving = true;
+        }
+        cluster.demand(Demand::Nowhere);
+        assert_eq!(cluster.placement.staying().count(), nodes.len());
+        assert_eq!(cluster.placement.writer_node(), Some("a"));
+
+        cluster.join("d");
+        cluster.settle();
+        assert_eq!(cluster.nodes(), ["d"]);
+    }
+}
+
+#[test]
 fn a_leaving_copy_holds_the_files_until_it_has_lost_its_vote() {
     let mut cluster = Cluster::of(&["a"]);
     cluster.observed.demand = Demand::Nowhere;
