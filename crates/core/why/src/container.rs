@@ -97,6 +97,26 @@ fn handler_failure<'a>(
     recent(HANDLER_FAILED).or_else(|| recent(SERVER_ERRORS))
 }
 
+/// Returns the Event about the latest step of a pod's start.
+///
+/// A node writes its Events concurrently, so the order in which they were stored can differ from
+/// the order of the steps. Their timestamps have only seconds, but each name ends in the
+/// nanoseconds of the Event's first occurrence.
+fn latest_step(events: &[Value]) -> Option<Event<'_>> {
+    const STEPS: [&str; 5] = [
+        "FailedMount",
+        "FailedCreatePodSandBox",
+        "Pulling",
+        "Pulled",
+        "Started",
+    ];
+    events
+        .iter()
+        .map(Event)
+        .filter(|event| STEPS.contains(&event.reason()))
+        .max_by_key(|event| (event.last_timestamp(), event.metadata().name()))
+}
+
 /// Returns whether `start` is recent.
 pub(crate) fn is_recent(view: &AuthorizedView<'_>, start: Option<Timestamp>) -> bool {
     start.is_some_and(|start| view.now.saturating_since(start) < STARTING_FOR)
@@ -214,20 +234,8 @@ impl ContainerCheck<'_> {
                 Finding::waiting(format!("Container {name} is starting: {message}."))
             }
             "ContainerCreating" | "PodInitializing" | "" => {
-                // Events are newest first, so a later step hides a failure that has been resolved.
-                let steps = [
-                    "FailedMount",
-                    "FailedCreatePodSandBox",
-                    "Pulling",
-                    "Pulled",
-                    "Started",
-                ];
-                match self
-                    .events
-                    .iter()
-                    .map(Event)
-                    .find(|event| steps.contains(&event.reason()))
-                {
+                // A later step hides a failure that has been resolved.
+                match latest_step(self.events) {
                     Some(event) if event.r#type() == "Warning" => {
                         self.cannot_start(event.message_or_reason())
                     }
@@ -711,5 +719,40 @@ impl ContainerCheck<'_> {
             .chain(retained)
             .chain(runs.then(|| log("", "running now")))
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn event(reason: &str, name: &str, second: u8) -> Value {
+        let time = format!("2027-01-04T16:52:{second:02}Z");
+        json!({"metadata": {"name": name}, "reason": reason, "lastTimestamp": time})
+    }
+
+    #[test]
+    fn the_latest_step_does_not_depend_on_the_order_in_which_events_were_stored() {
+        let pulled = event("Pulled", "web.18f79f1e7162d1da", 9);
+        let cases = [
+            (
+                event("FailedMount", "web.18f79f1e71723f20", 9),
+                "FailedMount",
+            ),
+            (event("FailedMount", "web.18f79f1e70d3a22a", 9), "Pulled"),
+            // This failure has been repeated since the pull.
+            (
+                event("FailedMount", "web.18f79f1e70d3a22a", 19),
+                "FailedMount",
+            ),
+        ];
+        for (failure, expected) in cases {
+            let mut events = [pulled.clone(), failure];
+            assert_eq!(latest_step(&events).unwrap().reason(), expected);
+            events.reverse();
+            assert_eq!(latest_step(&events).unwrap().reason(), expected);
+        }
     }
 }
