@@ -138,6 +138,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "peers",
             "raft",
             "member-handle",
+            "routes",
             "runtime",
             "runtime-docker",
             "runtime-function",
@@ -471,6 +472,7 @@ const SHARED_MACHINES: &[&str] = &[
     "ControlPlane",
     "InboxOrder",
     "MemberManager",
+    "MemberStop",
     "Mirror",
     "NodeSet",
     "RequestHandler",
@@ -519,6 +521,7 @@ const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
             "EventWrite",
         ],
     ),
+    ("MemberStop", &["must_move_first"]),
     ("Mirror", &["changes_of", "Item::Delete"]),
     // A driver that compared incarnations itself could let a recovered member stop a majority.
     ("PeerTable", &["Refusal::Removed", "other_incarnation"]),

@@ -67,7 +67,7 @@ pub async fn shut_down(cluster: Cluster) -> Vec<String> {
 /// Waits until [`Cluster::token`] differs from `known`. [`Cluster::ca_certificate`] changes with
 /// it.
 pub async fn until_keys_change(cluster: &Cluster, known: &str) {
-    let mut trust = cluster.server().api.keyring.subscribe();
+    let mut trust = cluster.server().api.keyring().subscribe();
     // This cannot fail, because the cluster holds the sender.
     let _ = trust.wait_for(|trust| trust.identity.token != known).await;
 }

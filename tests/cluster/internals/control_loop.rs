@@ -27,7 +27,7 @@ async fn a_member_acknowledges_a_snapshot_only_after_it_has_decoded_the_state() 
         .await
         .unwrap();
     let api = &cluster.server().api;
-    let sound = Bytes::from(api.replica.view().snapshot());
+    let sound = Bytes::from(api.replica().view().snapshot());
     for (state, decodes) in [(Bytes::from_static(b"damaged"), false), (sound, true)] {
         // Raft ignores this snapshot message, because all its fields are zero.
         let message =
@@ -40,7 +40,7 @@ async fn a_member_acknowledges_a_snapshot_only_after_it_has_decoded_the_state() 
             state,
         };
         assert_eq!(
-            api.peers.send_snapshot(MemberId(2), snapshot).await,
+            api.peers().send_snapshot(MemberId(2), snapshot).await,
             decodes
         );
     }

@@ -349,7 +349,7 @@ async fn a_user_sees_only_the_calls_within_readable_namespaces() {
             port: 80,
         };
         drop(
-            coracle_network::dialer::dial_from_pod(&cluster.server().api.data_plane, &from, &to)
+            coracle_network::dialer::dial_from_pod(cluster.server().api.data_plane(), &from, &to)
                 .await,
         );
     }
@@ -383,7 +383,7 @@ async fn a_session_ends_with_the_revocation_of_the_certificate_that_made_it() {
     });
     certified
         .extensions_mut()
-        .insert(Credential::new(&*server.api.keyring.identity(), holder));
+        .insert(Credential::new(&*server.api.keyring().identity(), holder));
     let offer = value(send(&cluster, certified).await).await;
     let session = redeem(
         &cluster,

@@ -41,7 +41,7 @@ fn certificate(cluster: &Cluster, user: &str) -> Client {
         name: user.into(),
         signed_at: server.replica.view().revision(),
     };
-    Client::Certificate(Credential::new(&*server.api.keyring.identity(), holder))
+    Client::Certificate(Credential::new(&*server.api.keyring().identity(), holder))
 }
 
 /// Sends `METHOD PATH`, and returns the body on success or the error message.
@@ -109,7 +109,7 @@ async fn revoke_unnoticed(cluster: &Cluster) -> Client {
     let state = server.replica.view().snapshot();
     let mut ahead = Store::restore(StoreOptions::default(), &state).unwrap();
     ahead.bump(1_000_000);
-    server.api.keyring.follow(&ahead.view()).unwrap();
+    server.api.keyring().follow(&ahead.view()).unwrap();
 
     let admin = administrator_of(cluster);
     send_as(cluster, &admin, "POST /coracle/v1/users/revoke?name=jane")

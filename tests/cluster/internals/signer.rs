@@ -93,7 +93,7 @@ async fn an_approved_request_gets_a_certificate_that_the_api_server_accepts_with
         .decode(status["certificate"].as_str().unwrap())
         .unwrap();
     let der = CertificateDer::from_pem_slice(&pem).unwrap();
-    let roots = server.api.keyring.identity().ca.roots().unwrap();
+    let roots = server.api.keyring().identity().ca.roots().unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, tls::provider())
         .build()
         .unwrap();

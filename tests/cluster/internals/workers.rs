@@ -50,7 +50,7 @@ async fn start(directory: &tempfile::TempDir) -> [Cluster; 3] {
 }
 
 fn network(cluster: &Cluster) -> Arc<Network> {
-    Arc::clone(cluster.server().api.peers.network().unwrap())
+    Arc::clone(cluster.server().api.peers().network().unwrap())
 }
 
 async fn until(what: &str, holds: impl Fn() -> bool) {
@@ -188,7 +188,11 @@ async fn a_worker_learns_which_interfaces_a_pod_may_import_without_the_roles() {
         mirror.mirror(
             view.revision(),
             view.time(),
-            worker::changes_of(&mirror.view(), feed.poll(&server.api.options, &view), false),
+            worker::changes_of(
+                &mirror.view(),
+                feed.poll(server.api.options(), &view),
+                false,
+            ),
         );
         let pod = view
             .list(&coracle_api::resources::PODS, None)

@@ -32,7 +32,7 @@ impl Api {
 
     /// Returns the name of this host's node.
     pub(super) fn node(&self) -> String {
-        self.server().api.data_plane.node.clone()
+        self.server().api.data_plane().node.clone()
     }
 
     pub(super) fn observer(&self) -> Observer {

@@ -500,7 +500,7 @@ impl Lifecycle {
         }
         let server = self.api.server();
         let account = self.name.account();
-        let clearing = clear_account(&server.api.key_values, &self.name.namespace, &account);
+        let clearing = clear_account(server.api.key_values(), &self.name.namespace, &account);
         Ok(Box::pin(clearing).await?)
     }
 

@@ -1,5 +1,5 @@
-//! Who belongs to the cluster: the member list, joins, the choice of voters, removals, and the
-//! peers that a member admits.
+//! Who belongs to the cluster: the member list, joins, the choice of voters, removals, the
+//! peers that a member admits, and how members stop and restart.
 
 pub mod admission;
 pub(crate) mod autopilot;
@@ -7,6 +7,7 @@ pub mod dependents;
 pub mod handover;
 pub mod join_token;
 pub mod known_networks;
+pub mod life_cycle;
 pub(crate) mod members;
 mod peer_table;
 pub mod registration;
@@ -14,6 +15,5 @@ pub mod removed_node;
 pub mod role_change;
 pub mod shared_address;
 pub(crate) mod small_members;
-pub mod stop_order;
 
 pub use peer_table::{HandshakeResponse, PeerTable, Rejection, Verdict};

@@ -7,10 +7,10 @@
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::Duration;
 
 use coracle_api::Status;
 use coracle_base::{Instant, Now, wire};
+use coracle_engine::membership::life_cycle::LEADERSHIP_WAIT;
 use coracle_engine::membership::shared_address::AddressLease;
 use coracle_engine::update::{Update, UpdateHandler, UpdateInput, UpdateStep};
 use coracle_engine::worker::{Call, Position};
@@ -26,9 +26,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::inbox::{self, Message};
-
-/// How long a stopping member waits for another one to take over as leader.
-const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of applying a transaction, or the `Status` to return if there is no result.
 type Proposed = Result<Result<Applied, Refused>, Status>;
@@ -289,8 +286,7 @@ impl Replica {
         }
         if self.control_loop.send(Input::HandOver).await {
             // This is best effort. If the transfer fails, the others hold an ordinary election.
-            let _ = tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, leads.wait_for(|leads| !*leads))
-                .await;
+            let _ = tokio::time::timeout(LEADERSHIP_WAIT, leads.wait_for(|leads| !*leads)).await;
         }
     }
 

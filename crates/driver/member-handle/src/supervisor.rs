@@ -3,18 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use coracle_raft::MemberId;
-use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
-
-/// A command to the embedding program about one of its members.
-#[derive(Debug)]
-pub enum MemberCommand {
-    /// Stop a member. The channel first gets a message for everything that it could not save.
-    Stop(MemberId, oneshot::Sender<Vec<String>>),
-    /// Restart a stopped member.
-    Start(MemberId),
-}
 
 /// Stops a member, and also its process if that has no other member.
 #[derive(Debug)]
@@ -29,8 +18,6 @@ pub struct Supervisor {
     pub failure: Arc<OnceLock<String>>,
     /// Whether this member was removed from the cluster.
     pub removed: AtomicBool,
-    /// The queue of commands to the embedding program.
-    pub orders: mpsc::Sender<MemberCommand>,
 }
 
 impl Supervisor {

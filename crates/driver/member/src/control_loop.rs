@@ -159,7 +159,7 @@ impl ControlLoop {
         tokio::select! {
             biased;
             message = self.inputs.recv() => message.map_or(Next::Stop, |message| Next::Message(Box::new(message))),
-            () = self.api.replica.shutdown.cancelled() => Next::Stop,
+            () = self.api.replica().shutdown.cancelled() => Next::Stop,
             () = timer => Next::Timer,
         }
     }
@@ -196,13 +196,13 @@ impl ControlLoop {
         match &input {
             Input::Heartbeat(node) => {
                 self.api
-                    .heartbeats
+                    .heartbeats()
                     .note(self.plane.view(), node, self.clock.now().wall);
             }
             Input::Peer(_, coracle_engine::PeerMessage::Heartbeat { nodes }) => {
                 for node in nodes {
                     self.api
-                        .heartbeats
+                        .heartbeats()
                         .note(self.plane.view(), node, self.clock.now().wall);
                 }
             }
@@ -266,11 +266,11 @@ impl ControlLoop {
         }
         // Update the keyring first, so that requests with a revoked credential are canceled before
         // they can see this view.
-        if let Err(error) = self.api.keyring.follow(self.plane.view()) {
+        if let Err(error) = self.api.keyring().follow(self.plane.view()) {
             self.supervisor
                 .fail(format!("cannot use the cluster's new keys: {error}"));
         }
-        self.publisher.publish(&self.api.replica, &self.plane);
+        self.publisher.publish(self.api.replica(), &self.plane);
     }
 
     fn execute(&mut self, output: Output) {
@@ -300,7 +300,7 @@ impl ControlLoop {
                 let api = Arc::clone(&self.api);
                 self.requests.spawn(async move {
                     let response = api.respond_in_term(request, term).await;
-                    api.replica.control_loop.send(Input::Responded(id, response)).await;
+                    api.replica().control_loop.send(Input::Responded(id, response)).await;
                 });
             }
             Output::SaveSnapshot { index, term, view } => self.save_snapshot(index, term, view),
@@ -384,7 +384,7 @@ impl ControlLoop {
             }),
             Disk::Memory(disk) => {
                 let disk = Arc::clone(disk);
-                let control_loop = self.api.replica.control_loop.clone();
+                let control_loop = self.api.replica().control_loop.clone();
                 self.requests.spawn(async move {
                     let encoded = spawn_blocking(move || {
                         disk.save(index, view.snapshot().into());
@@ -411,7 +411,7 @@ impl ControlLoop {
         };
         let from = self.id;
         let peers = Arc::clone(&self.peers);
-        let control_loop = self.api.replica.control_loop.clone();
+        let control_loop = self.api.replica().control_loop.clone();
         self.requests.spawn(async move {
             let state = spawn_blocking(move || source.read(mark.index))
                 .await
@@ -453,7 +453,7 @@ impl ControlLoop {
             Disk::None => return,
         };
         let options = self.store.clone();
-        let control_loop = self.api.replica.control_loop.clone();
+        let control_loop = self.api.replica().control_loop.clone();
         self.requests.spawn(async move {
             let read = spawn_blocking(move || {
                 // Decode first, so that a corrupt snapshot is never stored.

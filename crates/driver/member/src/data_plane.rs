@@ -154,7 +154,7 @@ pub(crate) async fn start(
     process: &Process,
     member: &mut Member,
 ) -> Result<Option<SocketAddr>, Error> {
-    let plane = Arc::clone(&member.api.data_plane);
+    let plane = Arc::clone(member.api.data_plane());
     member.spawn(
         "scale from zero",
         scale_from_zero(member.reconciler(), plane),

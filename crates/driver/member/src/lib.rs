@@ -6,8 +6,9 @@
 //! | --- | --- |
 //! | `config`, `stand_in` | the options, which `coracle::ClusterBuilder` fills in |
 //! | `start` | the way from the options to running members |
-//! | `member_set` | the running members, their restarts and their shutdown |
-//! | `member`, `restart` | the parts of one member, and the state that it reads from disk |
+//! | `life_cycle` | how a member starts, stops and restarts, and how a whole cluster stops |
+//! | `member_set` | the running members, and how clients and injected faults reach them |
+//! | `member`, `stored_state` | the parts of one member, and the state that it reads from disk |
 //! | `control_loop` | the loop that steps the control plane and writes the log |
 //! | `data_plane`, `services` | the wiring of `coracle-network`, and the host's own Services |
 //! | `heap` | returning free memory to the system |
@@ -30,13 +31,14 @@ mod control_loop;
 pub mod data_plane;
 mod directory_monitor;
 mod heap;
+mod life_cycle;
 pub mod member;
 pub mod member_set;
 pub mod recovery;
-mod restart;
 pub mod services;
 pub mod stand_in;
 pub mod start;
+mod stored_state;
 
 #[cfg(feature = "docker")]
 pub use coracle_runtime_docker::is_local_image;

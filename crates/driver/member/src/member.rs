@@ -9,11 +9,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coracle_apiserver::{Heartbeats, OpenApi, ServerOptions};
+use coracle_apiserver::{OpenApi, ServerOptions};
 use coracle_base::Rng;
 use coracle_credentials::auth::Authenticator;
 use coracle_credentials::keyring::Keyring;
 use coracle_disk::{DataDirectory, LogLock, MemoryDisk, Wal};
+use coracle_engine::membership::life_cycle::StoppingProcess;
 use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions, Priority};
 use coracle_member_handle::clock::Clock;
 use coracle_member_handle::inbox::Inbox;
@@ -21,7 +22,7 @@ use coracle_member_handle::member_file::{MemberFile, WorkerCertificates};
 use coracle_member_handle::metrics::Metrics;
 use coracle_member_handle::reconciler::Reconciler;
 use coracle_member_handle::replica::Replica;
-use coracle_member_handle::supervisor::{MemberCommand, Supervisor, watched};
+use coracle_member_handle::supervisor::{Supervisor, watched};
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::DataPlane;
 use coracle_network::dialer::{Addresses, Balancer};
@@ -34,7 +35,6 @@ use coracle_network::scale_to_zero::Scaler;
 use coracle_network::services::OpenPorts;
 use coracle_network::traffic::Traffic;
 use coracle_node_driver::images::Images;
-use coracle_node_driver::key_values::KeyValues;
 use coracle_node_driver::logs::LogStore;
 use coracle_node_driver::node::{NodeLoop, NodeMessage, Nodes, StoreFaults};
 use coracle_os::task::InlineGuard;
@@ -49,9 +49,8 @@ use coracle_raft::{Config, MemberId};
 use coracle_runtime::activity::ActivityFeed;
 use coracle_sandbox::virtual_disk::{NodeDisk, VirtualDisks};
 use coracle_server::admit::Gate;
-use coracle_server::api_server::ApiServer;
+use coracle_server::api_server::{ApiServer, ApiServerParts};
 use coracle_server::audit::AuditLog;
-use coracle_server::databases::Databases;
 use coracle_server::extensions::Extensions;
 use coracle_server::fault::injector::Injector;
 use coracle_server::http::fair::PriorityLevels;
@@ -71,7 +70,9 @@ use crate::config::{ClusterClock, ClusterConfig, needs_daemon};
 use crate::control_loop::{ControlLoop, Disk, PendingRequests};
 use crate::data_plane::{self, PodRoutes, WeakApi};
 use crate::directory_monitor::DirectoryMonitor;
-use crate::{restart, start};
+use crate::life_cycle::requests::{MemberCommand, Requests};
+use crate::life_cycle::steps::Stopper;
+use crate::{start, stored_state};
 
 /// The log size, in bytes, at which a sole in-memory member drops its applied entries.
 const UNREAD_LOG_BYTES_MAX: usize = 1 << 20;
@@ -124,7 +125,7 @@ pub struct Process {
     /// The error message of the first member that failed.
     pub(crate) failure: Arc<OnceLock<String>>,
     /// The queue of commands to stop and start this process's members.
-    pub orders: (
+    pub(crate) orders: (
         mpsc::Sender<MemberCommand>,
         tokio::sync::Mutex<mpsc::Receiver<MemberCommand>>,
     ),
@@ -139,6 +140,7 @@ pub struct Member {
     pub(crate) id: MemberId,
     pub(crate) api: Arc<ApiServer>,
     pub server: Arc<HttpServer>,
+    pub(crate) stopper: Arc<Stopper>,
     /// The address at which others can reach this member's node.
     pub(crate) node_address: watch::Sender<Option<IpAddr>>,
     /// Whether the member is the leader.
@@ -333,48 +335,10 @@ impl Process {
         }
         let rng = Arc::new(Mutex::new(rng));
         let (pod_range, service_range) = data_plane::ranges(&options);
-        // The data plane needs a reference back to the API server that owns it.
-        Arc::new_cyclic(|api| ApiServer {
-            data_plane: Arc::new(DataPlane {
-                node: self.name_of(id),
-                views: replica.local_views.clone(),
-                leads: replica.leads.clone(),
-                pod_range,
-                service_range,
-                api_address: options.advertise.parse().ok(),
-                is_isolated: self.clock.is_virtual(),
-                faults: self.network_faults.clone(),
-                pods: Arc::new(PodRoutes {
-                    nodes: Arc::clone(&self.nodes),
-                    peers: Arc::clone(&self.peers),
-                }),
-                api: Arc::new(WeakApi {
-                    api: api.clone(),
-                    clock: self.clock.clone(),
-                    rng: Arc::clone(&rng),
-                }),
-                balancer: Balancer::default(),
-                addresses: Addresses::default(),
-                buffers: coracle_network::ServiceBuffers::new(self.nodes.budgets.spare_memory()),
-                exposure: Arc::default(),
-                traffic: Arc::clone(&self.traffic),
-                tracer: self.tracer.clone(),
-                lookup_threads: coracle_network::dialer::lookup_threads(&self.nodes.budgets),
-                scaler: Scaler::default(),
-                #[cfg(feature = "daemon")]
-                upstream: Upstream::new(
-                    self.settings.dns_upstreams.clone(),
-                    service_range,
-                    &self.nodes.budgets,
-                ),
-                shutdown: replica.shutdown.clone(),
-            }),
-            databases: Databases::new(api, nodes),
-            key_values: Arc::new(KeyValues::new(Arc::clone(&replica), Arc::clone(&options))),
-            replica,
-            options,
-            heartbeats: Heartbeats::default(),
-            rng,
+        let parts = ApiServerParts {
+            replica: Arc::clone(&replica),
+            options: Arc::clone(&options),
+            rng: Arc::clone(&rng),
             keyring: Arc::clone(keyring),
             authenticator,
             extensions: Extensions::new(
@@ -384,23 +348,70 @@ impl Process {
             ),
             nodes: Arc::clone(nodes),
             peers: Arc::clone(peers),
-            unsaved: tokio::sync::OnceCell::new(),
-            handover_report: Mutex::default(),
+        };
+        ApiServer::new(parts, |api| DataPlane {
+            node: self.name_of(id),
+            views: replica.local_views.clone(),
+            leads: replica.leads.clone(),
+            pod_range,
+            service_range,
+            api_address: options.advertise.parse().ok(),
+            is_isolated: self.clock.is_virtual(),
+            faults: self.network_faults.clone(),
+            pods: Arc::new(PodRoutes {
+                nodes: Arc::clone(&self.nodes),
+                peers: Arc::clone(&self.peers),
+            }),
+            api: Arc::new(WeakApi {
+                api: api.clone(),
+                clock: self.clock.clone(),
+                rng: Arc::clone(&rng),
+            }),
+            balancer: Balancer::default(),
+            addresses: Addresses::default(),
+            buffers: coracle_network::ServiceBuffers::new(self.nodes.budgets.spare_memory()),
+            exposure: Arc::default(),
+            traffic: Arc::clone(&self.traffic),
+            tracer: self.tracer.clone(),
+            lookup_threads: coracle_network::dialer::lookup_threads(&self.nodes.budgets),
+            scaler: Scaler::default(),
+            #[cfg(feature = "daemon")]
+            upstream: Upstream::new(
+                self.settings.dns_upstreams.clone(),
+                service_range,
+                &self.nodes.budgets,
+            ),
+            shutdown: replica.shutdown.clone(),
         })
     }
 
-    fn http_server(&self, id: MemberId, api: &Arc<ApiServer>, metrics: Arc<Metrics>) -> HttpServer {
+    fn http_server(
+        &self,
+        id: MemberId,
+        api: &Arc<ApiServer>,
+        stopper: &Arc<Stopper>,
+        metrics: Arc<Metrics>,
+    ) -> HttpServer {
+        let supervisor = Arc::new(Supervisor {
+            member: api.replica().shutdown.clone(),
+            process: self.shutdown.clone(),
+            is_single: self.is_single(),
+            failure: Arc::clone(&self.failure),
+            removed: AtomicBool::new(false),
+        });
         HttpServer {
             api: Arc::clone(api),
-            replica: Arc::clone(&api.replica),
-            supervisor: Arc::new(Supervisor {
-                member: api.replica.shutdown.clone(),
-                process: self.shutdown.clone(),
-                is_single: self.is_single(),
-                failure: Arc::clone(&self.failure),
-                removed: AtomicBool::new(false),
+            replica: Arc::clone(api.replica()),
+            life_cycle: Arc::new(Requests {
+                stopper: Arc::clone(stopper),
+                supervisor: Arc::clone(&supervisor),
+                process: StoppingProcess {
+                    is_in_memory: self.directory.is_none(),
+                    can_hand_over: self.is_single(),
+                },
                 orders: self.orders.0.clone(),
             }),
+            supervisor,
             origin: Origin {
                 id,
                 started: self.clock.now().wall,
@@ -435,7 +446,7 @@ impl Process {
             history: tokio::sync::Mutex::default(),
             faults: self.faults.clone(),
             keys_of_workers: coracle_node_driver::key_values::pods::Pods::new(Arc::clone(
-                &api.key_values,
+                api.key_values(),
             )),
             open_ports: Arc::clone(&self.open_ports),
             node_port_address: self.settings.node_ports(),
@@ -497,7 +508,7 @@ impl Member {
         let metrics = Arc::new(Metrics::default());
         let (disk, restored) = match (process.directory_of(id), process.disk_of(id)) {
             (Some(directory), _) => {
-                let opened = restart::open(&directory, Some(id), &store)?;
+                let opened = stored_state::open(&directory, Some(id), &store)?;
                 lock = Some(opened.log.lock());
                 let control_loop = control_loop.clone();
                 let on_event = move |event: coracle_disk::Event| control_loop.blocking_send(event);
@@ -509,7 +520,9 @@ impl Member {
                 )
             }
             (None, Some(disk)) => {
-                let restored = disk.found().map(|found| restart::in_memory(found, &store));
+                let restored = disk
+                    .found()
+                    .map(|found| stored_state::in_memory(found, &store));
                 (Disk::Memory(disk), restored)
             }
             (None, None) => {
@@ -529,7 +542,8 @@ impl Member {
             process.shutdown.child_token(),
         );
         let api = process.api_server(id, Arc::new(replica), options, rng);
-        let server = Arc::new(process.http_server(id, &api, metrics));
+        let stopper = Arc::new(Stopper::new(Arc::clone(&api)));
+        let server = Arc::new(process.http_server(id, &api, &stopper, metrics));
         // A member in the same process cannot wait for space in a queue, so it sends to the longer
         // one.
         process
@@ -551,12 +565,13 @@ impl Member {
             waits: PendingRequests::default(),
         };
         let control_loop = spawn_control_loop(control_loop, process.settings.clock)?;
-        let leads = api.replica.leads.clone();
+        let leads = api.replica().leads.clone();
         let node_address = watch::Sender::new(None);
         Ok(Self {
             id,
             api,
             server,
+            stopper,
             node_address,
             leads,
             nodes: None,
@@ -591,10 +606,11 @@ impl Member {
             Arc::new(process.server_options(address)),
             process.rng(),
         );
-        let server = Arc::new(process.http_server(id, &api, Arc::default()));
+        let stopper = Arc::new(Stopper::new(Arc::clone(&api)));
+        let server = Arc::new(process.http_server(id, &api, &stopper, Arc::default()));
         let supervisor = Arc::clone(&server.supervisor);
         let worker = Worker {
-            replica: Arc::clone(&api.replica),
+            replica: Arc::clone(api.replica()),
             network: Arc::clone(network),
             keyring: Arc::clone(&process.keyring),
             supervisor: Arc::clone(&supervisor),
@@ -615,12 +631,13 @@ impl Member {
             worker.run(inbox, publisher),
             move |reason| supervisor.fail(reason),
         ));
-        let leads = api.replica.leads.clone();
+        let leads = api.replica().leads.clone();
         let node_address = watch::Sender::new(None);
         Ok(Self {
             id,
             api,
             server,
+            stopper,
             node_address,
             leads,
             nodes: None,
@@ -633,8 +650,8 @@ impl Member {
     /// Returns the handles for a controller that needs I/O.
     pub(crate) fn reconciler(&self) -> Reconciler {
         Reconciler::new(
-            &self.api.replica,
-            Arc::clone(&self.api.data_plane.api),
+            self.api.replica(),
+            Arc::clone(&self.api.data_plane().api),
             &self.server.metrics,
         )
     }
@@ -689,7 +706,7 @@ impl Member {
             member_file,
             self.id,
             address,
-            server.api.options.ranges.service_network,
+            server.api.options().ranges.service_network,
             &coracle_peers::presence::extra_names(
                 &process.name_of(self.id),
                 &coracle_peers::lan::host_name(&process.short_name()),
@@ -733,7 +750,7 @@ impl Member {
         );
         self.spawn(
             "the address monitor",
-            presence.run(Arc::clone(&self.api.replica), self.node_address.clone()),
+            presence.run(Arc::clone(self.api.replica()), self.node_address.clone()),
         );
         Ok(())
     }
@@ -766,12 +783,12 @@ impl Member {
 
 /// Under virtual time, makes a member's task stand still while a fault pauses the member's node.
 fn pausable(api: &ApiServer, task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-    if !api.replica.clock.is_virtual() {
+    if !api.replica().clock.is_virtual() {
         return task;
     }
-    let faults = Arc::clone(&api.nodes.machine_faults);
-    let node = api.data_plane.node.clone();
-    Box::pin(faults.run_unless_paused(node, api.replica.shutdown.clone(), task))
+    let faults = Arc::clone(&api.nodes().machine_faults);
+    let node = api.data_plane().node.clone();
+    Box::pin(faults.run_unless_paused(node, api.replica().shutdown.clone(), task))
 }
 
 /// Runs the control loop on its own thread, or on the caller's runtime under virtual time.

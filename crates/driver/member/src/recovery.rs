@@ -21,7 +21,7 @@ use coracle_raft::MemberId;
 use coracle_store::{StoreOptions, View};
 use coracle_volume::ReplicatedVolume;
 
-use crate::restart;
+use crate::stored_state;
 
 /// The result of a recovery.
 ///
@@ -202,7 +202,7 @@ impl Recovery {
 
 fn read(root: &DataDirectory, subdirectory: &str) -> Result<Survivor, Error> {
     let directory = root.directory(subdirectory);
-    let opened = restart::open(&directory, None, &StoreOptions::default())?;
+    let opened = stored_state::open(&directory, None, &StoreOptions::default())?;
     let nothing = || {
         let message = format!(
             "cannot recover the member in {}",

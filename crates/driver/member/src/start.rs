@@ -372,7 +372,7 @@ async fn complete(
 fn warn_of_little_memory(cluster: &MemberSet) {
     let server = cluster.server();
     let own = server.origin.id;
-    let small = small_members(&server.api.options, &server.replica.view(), own);
+    let small = small_members(server.api.options(), &server.replica.view(), own);
     if let Some(member) = small.iter().find(|member| member.id == own) {
         tracing::warn!("{}", member.warning);
     }

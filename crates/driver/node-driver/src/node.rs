@@ -12,18 +12,18 @@ use coracle_api::annotations::compose::ServiceName;
 use coracle_api::{Request, Response, Uid};
 use coracle_base::{Collect as _, Rng};
 use coracle_credentials::keyring::Keyring;
+use coracle_engine::membership::life_cycle::Unsaved;
 use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, has_state};
 use coracle_member_handle::lost_containers::{LostContainer, LostContainers};
 use coracle_member_handle::metrics::Metrics;
 use coracle_member_handle::replica::Replica;
-pub use coracle_node::ShutdownScope;
 use coracle_node::fake::Script;
-use coracle_node::{Input, NodeAgent, ShutdownProgress};
+use coracle_node::{Input, NodeAgent, ShutdownProgress, ShutdownScope};
 use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_runtime::budget::Budgets;
 use coracle_runtime::{ContainerId, ImageError, PullPolicy, Runtime, RuntimeCommand, RuntimeEvent};
-use coracle_volume_driver::{Unsaved, VolumeHosts};
+use coracle_volume_driver::VolumeHosts;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
@@ -202,14 +202,6 @@ impl Nodes {
         let nodes: Vec<String> = self.loops.read().keys().cloned().collect();
         let stops = nodes.iter().map(|node| self.stop_pods(node, scope));
         join_all(stops).await.concat()
-    }
-
-    /// Prepares an orderly stop of all members of this process: the pods save their data, and then
-    /// the replicated volumes make it durable.
-    pub async fn save_claims(&self) -> Vec<Unsaved> {
-        let mut unsaved = self.stop_pods_everywhere(ShutdownScope::Data).await;
-        unsaved.extend(self.replicated.flush().await);
-        unsaved
     }
 
     /// Removes a node and its routes.

@@ -2,8 +2,7 @@
 //! makes the handler's callouts.
 
 use std::convert::Infallible;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use coracle_api::annotations::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
 use coracle_api::{Request, Response, Status};
@@ -13,7 +12,6 @@ use coracle_credentials::auth::Authenticator;
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::{Client, Credential, Keyring, TokenPublisher, Trust};
 use coracle_engine::credentials::KeyHolder;
-use coracle_engine::membership::handover::{Handover, HandoverStep};
 use coracle_engine::update::{Guarded, Update};
 use coracle_engine::worker::{Call, is_own_pod};
 use coracle_engine::{
@@ -24,15 +22,15 @@ use coracle_network::DataPlane;
 use coracle_network::traffic::ServiceTraffic;
 use coracle_node_driver::image_copies::ImageReplicator;
 use coracle_node_driver::key_values::KeyValues;
-use coracle_node_driver::node::{MemberApi, Nodes, ShutdownScope};
+use coracle_node_driver::node::{MemberApi, Nodes};
 use coracle_node_driver::volumes::Volumes;
 use coracle_peers::Peers;
 use coracle_peers::transfer::Link;
 use coracle_raft::{MemberId, Membership};
-use coracle_routes::types::{StopReport, VolumeList};
+use coracle_routes::types::VolumeList;
 use coracle_store::View;
-use coracle_volume_driver::{Unsaved, VolumeHost, list_volumes};
-use futures_util::future::{BoxFuture, join};
+use coracle_volume_driver::{VolumeHost, list_volumes};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::databases::Databases;
@@ -40,30 +38,37 @@ use crate::extensions::Extensions;
 use crate::http::fair::Turn;
 use crate::http::faults::WebhookFaults;
 
-/// How often a stopping member looks whether its pods have moved.
-const HANDOVER_POLL: Duration = Duration::from_millis(20);
-
 /// Serves the requests of clients, nodes and controllers.
 #[derive(Debug)]
 pub struct ApiServer {
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) options: Arc<ServerOptions>,
+    pub(crate) heartbeats: Heartbeats,
+    rng: Arc<Mutex<Rng>>,
+    pub(crate) keyring: Arc<Keyring>,
+    pub(crate) authenticator: Authenticator,
+    pub(crate) extensions: Extensions,
+    pub(crate) data_plane: Arc<DataPlane>,
+    pub(crate) key_values: Arc<KeyValues>,
+    pub(crate) databases: Databases,
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) peers: Arc<Peers>,
+}
+
+/// What an [`ApiServer`] gets from its member and its process.
+#[derive(Debug)]
+pub struct ApiServerParts {
     pub replica: Arc<Replica>,
     pub options: Arc<ServerOptions>,
-    pub heartbeats: Heartbeats,
+    /// The member's generator, which it shares with its data plane.
     pub rng: Arc<Mutex<Rng>>,
     pub keyring: Arc<Keyring>,
     pub authenticator: Authenticator,
     /// The client for webhooks and aggregated API servers.
     pub extensions: Extensions,
-    pub data_plane: Arc<DataPlane>,
-    pub key_values: Arc<KeyValues>,
-    pub databases: Databases,
-    /// The data sources for the metrics API.
+    /// The nodes of the process, with their pods, images and volumes.
     pub nodes: Arc<Nodes>,
     pub peers: Arc<Peers>,
-    /// Set once the member is ready to stop.
-    pub unsaved: tokio::sync::OnceCell<Vec<Unsaved>>,
-    /// What the handover has to tell the user, apart from unsaved data.
-    pub handover_report: Mutex<StopReport>,
 }
 
 /// Returns the requester for a client, whose writes depend on its credential.
@@ -104,6 +109,74 @@ impl KeyHolder for ApiServer {
 }
 
 impl ApiServer {
+    /// Creates the server. It owns its data plane, which needs a reference back to it, so
+    /// `data_plane` builds that from a weak one.
+    pub fn new(
+        parts: ApiServerParts,
+        data_plane: impl FnOnce(&Weak<Self>) -> DataPlane,
+    ) -> Arc<Self> {
+        let ApiServerParts {
+            replica,
+            options,
+            rng,
+            keyring,
+            authenticator,
+            extensions,
+            nodes,
+            peers,
+        } = parts;
+        Arc::new_cyclic(|api| Self {
+            data_plane: Arc::new(data_plane(api)),
+            databases: Databases::new(api, &nodes),
+            key_values: Arc::new(KeyValues::new(Arc::clone(&replica), Arc::clone(&options))),
+            heartbeats: Heartbeats::default(),
+            replica,
+            options,
+            rng,
+            keyring,
+            authenticator,
+            extensions,
+            nodes,
+            peers,
+        })
+    }
+
+    pub fn replica(&self) -> &Arc<Replica> {
+        &self.replica
+    }
+
+    pub fn options(&self) -> &Arc<ServerOptions> {
+        &self.options
+    }
+
+    pub fn heartbeats(&self) -> &Heartbeats {
+        &self.heartbeats
+    }
+
+    pub fn keyring(&self) -> &Arc<Keyring> {
+        &self.keyring
+    }
+
+    pub fn data_plane(&self) -> &Arc<DataPlane> {
+        &self.data_plane
+    }
+
+    pub fn key_values(&self) -> &Arc<KeyValues> {
+        &self.key_values
+    }
+
+    pub fn databases(&self) -> &Databases {
+        &self.databases
+    }
+
+    pub fn nodes(&self) -> &Nodes {
+        &self.nodes
+    }
+
+    pub fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
     /// Returns an independent random number generator for one request or task.
     pub fn fork_rng(&self) -> Rng {
         self.rng.lock().fork()
@@ -146,130 +219,6 @@ impl ApiServer {
     pub fn list_volumes(&self) -> BoxFuture<'_, VolumeList> {
         let view = self.replica.view();
         Box::pin(list_volumes(view, &self.nodes.replicated, &self.peers))
-    }
-
-    /// Prepares an orderly stop while the other members keep running. They take over this member's
-    /// leadership, pods and volumes.
-    pub fn hand_over(&self) -> BoxFuture<'_, Vec<Unsaved>> {
-        self.prepare_stop_once(Box::pin(async {
-            self.warn_if_majority_ends();
-            // This comes first, so that one leader sees the handover through.
-            self.replica.hand_over().await;
-            // The clients of the shared address must finish before pods with data stop.
-            self.hand_over_address().await;
-            let node = &self.data_plane.node;
-            let must_move_first = Handover::must_move_first(node, &self.replica.local_view());
-            let unsaved = if must_move_first {
-                self.move_pods().await;
-                self.release_claims().await
-            } else {
-                // Saving begins at once, because the machine may be about to switch off.
-                join(self.move_pods(), self.release_claims()).await.1
-            };
-            // This repeats the killed pods with data, and adds none.
-            self.nodes.stop_pods(node, ShutdownScope::All).await;
-            if let Some(host) = self.volume_host() {
-                host.hand_over().await;
-            }
-            // Another stopping member may have passed the leadership back.
-            self.replica.hand_over().await;
-            unsaved
-        }))
-    }
-
-    /// Announces the stop, and waits for a limited time until the pods without data have moved.
-    async fn move_pods(&self) {
-        let node = &self.data_plane.node;
-        let started = tokio::time::Instant::now();
-        let next_step = || {
-            let handover = Handover {
-                node,
-                has_lost_quorum: self.replica.quorum_loss().is_some(),
-                waited: started.elapsed(),
-            };
-            handover.next_step(&self.replica.local_view())
-        };
-        if matches!(next_step(), HandoverStep::Wait(_)) && !self.nodes.announce_stop(node) {
-            return;
-        }
-        let mut logged = None;
-        while !self.replica.shutdown.is_cancelled() {
-            match next_step() {
-                HandoverStep::Wait(Some(progress)) if logged.as_ref() != Some(&progress) => {
-                    tracing::info!(target: "coracle::handover", "{node}: {progress}");
-                    logged = Some(progress);
-                }
-                HandoverStep::Wait(_) => tokio::time::sleep(HANDOVER_POLL).await,
-                HandoverStep::Stop(None) => return,
-                HandoverStep::Stop(Some(message)) => {
-                    return self.warn_of_stop(format!("{node}: {message}"));
-                }
-                HandoverStep::GiveUp(message) => {
-                    let problem = format!("{node}: {message}");
-                    tracing::warn!("{problem}");
-                    self.handover_report.lock().problems.push(problem);
-                    return;
-                }
-            }
-        }
-    }
-
-    fn warn_if_majority_ends(&self) {
-        if !self.is_needed_for_majority() {
-            return;
-        }
-        let shared = self.replica.view().settings().shared_address();
-        let lost = shared.map(|address| format!(", not at {address}"));
-        self.warn_of_stop(format!(
-            "without {}, the cluster has no majority; until a voter returns, nothing can be \
-             changed, and Services answer only at each machine's own address{}",
-            self.data_plane.node,
-            lost.unwrap_or_default()
-        ));
-    }
-
-    /// Tells both the client and the log, because a stop by a signal has no client.
-    fn warn_of_stop(&self, warning: String) {
-        tracing::warn!("{warning}");
-        self.handover_report.lock().warnings.push(warning);
-    }
-
-    /// Lets the pods that need this member save their data, and gives up the volumes that it writes.
-    async fn release_claims(&self) -> Vec<Unsaved> {
-        let own_pods = self
-            .nodes
-            .stop_pods(&self.data_plane.node, ShutdownScope::Data);
-        let Some(host) = self.volume_host() else {
-            return own_pods.await;
-        };
-        let own = async {
-            let killed = own_pods.await;
-            killed.into_iter().chain(host.stop_writing().await)
-        };
-        let others = host.wait_for_dependents(&self.replica, &self.nodes.replicated);
-        let (own, of_others) = join(own, others).await;
-        own.chain(of_others).collect()
-    }
-
-    /// Prepares an orderly stop of all members, in which none takes over from another.
-    pub fn save_claims(&self) -> BoxFuture<'_, Vec<Unsaved>> {
-        self.prepare_stop_once(Box::pin(self.nodes.save_claims()))
-    }
-
-    /// Several requests and signals may ask for one stop. All get the outcome of the first, because
-    /// a repetition would find nothing left to lose.
-    fn prepare_stop_once<'a>(
-        &'a self,
-        steps: BoxFuture<'a, Vec<Unsaved>>,
-    ) -> BoxFuture<'a, Vec<Unsaved>> {
-        let logged = async {
-            let unsaved = steps.await;
-            for problem in &unsaved {
-                tracing::warn!("{problem}");
-            }
-            unsaved
-        };
-        Box::pin(async { self.unsaved.get_or_init(|| logged).await.clone() })
     }
 
     /// The publisher of this member's token.

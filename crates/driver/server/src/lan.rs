@@ -45,12 +45,6 @@ impl ApiServer {
         })
     }
 
-    pub(crate) async fn hand_over_address(&self) {
-        if let Some(lan) = self.peers.lan.get() {
-            lan.hand_over().await;
-        }
-    }
-
     pub(crate) fn trust_networks(&self) -> Result<TrustedNetworks, Status> {
         let opened = match self.peers.lan.get() {
             Some(lan) => lan.trust_networks().map_err(Status::internal)?,

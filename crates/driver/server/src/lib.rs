@@ -10,6 +10,7 @@
 //! | `tunnel` | logs, exec and port-forward |
 //! | `audit`, `fault` | the audit log, and faults injected into requests |
 //! | `admit`, `peer_routes`, `workers` | the routes for joining machines, for other members and for workers |
+//! | `life_cycle` | the trait through which routes stop and start members |
 //! | `databases` | the SQLite databases of pods, and the routes of `coracle sql` |
 //! | `member_health`, `lan` | the facts behind `coracle status`, and the routes about the local network |
 //! | `backup_schedule` | the files of scheduled backups, and the requests that change the schedule |
@@ -30,10 +31,10 @@ pub mod fault;
 pub mod history;
 pub mod http;
 mod lan;
+pub mod life_cycle;
 pub mod limits;
 pub mod member_health;
 mod peer_routes;
 pub mod restore;
-mod shutdown;
 mod tunnel;
 mod workers;

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use coracle_apiserver::store_quota;
-use coracle_base::{Timestamp, majority};
+use coracle_base::Timestamp;
 use coracle_credentials::tls::ServerCertificate;
 use coracle_engine::settings;
 use coracle_engine::{MemberRecord, Wants, small_members};
@@ -57,18 +57,6 @@ impl ApiServer {
         }
         records.retain(|record| record.wants != Wants::Removed);
         records
-    }
-
-    /// Whether other machines would keep running without a majority if this member stopped.
-    pub(crate) fn is_needed_for_majority(&self) -> bool {
-        let Some(own) = self.peers.network().map(|network| network.me) else {
-            return false;
-        };
-        let (_, voters) = self.replica.leader_and_voters();
-        let mut others = self.member_records();
-        others.retain(|it| it.id != own && !self.peers.is_member_unresponsive(it.id));
-        let votes_left = others.iter().filter(|it| voters.contains(&it.id)).count();
-        voters.contains(&own) && !others.is_empty() && votes_left + 1 == majority(voters.len())
     }
 
     /// Returns the role label for this member's node.

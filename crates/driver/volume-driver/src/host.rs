@@ -26,7 +26,6 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use self::follow::Failure;
-pub use self::stop::Unsaved;
 use crate::backend::PointInTime;
 use crate::files::CopyFiles;
 use crate::running::RunningCopy;

@@ -5,12 +5,13 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use coracle_engine::membership::life_cycle::Unsaved;
 use coracle_member_handle::reconciler::Reconciler;
 use coracle_volume::Volumes;
 use parking_lot::{Mutex, RwLock};
 use tempfile::TempDir;
 
-use crate::{Unsaved, VirtualVolumes, VolumeHost};
+use crate::{VirtualVolumes, VolumeHost};
 
 /// Lets other parts of the process look up each node's host by the node's name.
 #[derive(Debug, Default)]

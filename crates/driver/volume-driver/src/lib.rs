@@ -26,7 +26,7 @@ mod threads;
 mod virtual_time;
 
 pub use files::{COPIES_DIRECTORY, claim_of_copy};
-pub use host::{HostOptions, Unsaved, VolumeHost};
+pub use host::{HostOptions, VolumeHost};
 pub use hosts::VolumeHosts;
 pub use status::{CopyStatus, has_reported_shutdown, list_volumes};
 pub use virtual_time::{NodeLinks, VirtualHost, VirtualOptions, VirtualVolumes};

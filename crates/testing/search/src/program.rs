@@ -169,7 +169,7 @@ fn failure(what: &str, source: &io::Error) -> Error {
 async fn token(link: &Link) -> ClusterResult<String> {
     let server = link.connector.server();
     let Some(account) = &link.account else {
-        return Ok(server.api.keyring.identity().token.clone());
+        return Ok(server.api.keyring().identity().token.clone());
     };
     let path = format!(
         "/api/v1/namespaces/{}/serviceaccounts/{}/token",

@@ -1,30 +1,16 @@
 //! Scenario commands for replicated claims on the members' machines, and the checks of their
 //! copies.
 
-use std::time::Duration;
-
 use coracle_api::ObjectKey;
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
 use coracle_api::storage::{MOVE, MOVE_FAILED, Move};
-use coracle_api::workload::shutdown::SHUTDOWN_GRACE_MAX;
-use coracle_base::Instant;
-use coracle_engine::Input;
-use coracle_engine::membership::dependents::SAVE_WAIT;
-use coracle_engine::membership::handover::MOVE_WAIT;
 use coracle_raft::MemberId;
 use coracle_volume::placement::{COPIES, NodeState, Observed};
 use coracle_volume::{ReplicatedVolume, placement_annotations};
 use serde_json::json;
 
 use crate::invariants::journals::Journal;
-use crate::world::World;
-use crate::{Class, Mutation, TestCluster, Ticket};
-
-/// How long a stopping member waits for its last changes, and then for others to take over.
-const FLUSH_WAIT: Duration = Duration::from_secs(5);
-const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
-/// How long it waits for primaries to take over its votes.
-const DEMOTION_WAIT: Duration = Duration::from_secs(10);
+use crate::{Class, TestCluster, Ticket};
 
 impl TestCluster {
     /// Like [`Self::install_machines`], with nodes that hold copies of replicated volumes.
@@ -34,57 +20,6 @@ impl TestCluster {
         for m in 0..self.world.members.len() {
             self.world.start_volume_host(m);
         }
-    }
-
-    /// Stops a member in the order of `coracle down`: its leadership, its pods, and its volumes.
-    pub fn shut_down(&mut self, member: MemberId) {
-        let m = self.world.index_of(member);
-        // A paused process handles the signal when it resumes.
-        self.run_until(|c| !c.world.members[m].is_behind(c.world.now.mono));
-        self.pass_leadership(m);
-        let announced = self.world.now.mono;
-        if self.world.awaits_moves(m, announced) {
-            self.world.announce_node_stop(m);
-        }
-        self.world.announce_stop(m);
-        if self.world.has_mutation(Mutation::VolumesStopFirst) {
-            self.stop_volumes(m, announced);
-            self.world.close_copies(m);
-            self.stop_pods(m);
-        } else {
-            self.stop_pods(m);
-            self.stop_volumes(m, announced);
-        }
-        self.pass_leadership(m);
-        self.world.save_final_checkpoint(m);
-        self.world.close_copies(m);
-        self.world.stop_member(m);
-    }
-
-    fn pass_leadership(&mut self, m: usize) {
-        self.world.send_input(m, Input::HandOver);
-        self.wait_at_most(HAND_OVER_WAIT, |world| !world.members[m].leads());
-    }
-
-    fn stop_pods(&mut self, m: usize) {
-        self.world.begin_node_shutdown(m);
-        self.run_until_within(SHUTDOWN_GRACE_MAX, |c| c.world.has_stopped_pods(m));
-    }
-
-    fn stop_volumes(&mut self, m: usize, announced: Instant) {
-        self.world.flush_copies(m);
-        self.wait_at_most(FLUSH_WAIT, |world| world.are_copies_flushed(m));
-        self.world.stop_writing(m);
-        self.wait_at_most(SAVE_WAIT, |world| !world.has_dependents(m, announced));
-        self.wait_at_most(MOVE_WAIT, |world| !world.awaits_moves(m, announced));
-        self.world.hand_over_copies(m);
-        self.wait_at_most(HAND_OVER_WAIT, |world| world.have_copies_handed_over(m));
-        self.wait_at_most(DEMOTION_WAIT, |world| !world.is_needed_by_a_primary(m));
-    }
-
-    fn wait_at_most(&mut self, most: Duration, holds: impl Fn(&World) -> bool) {
-        let until = self.world.now.mono + most;
-        while !holds(&self.world) && self.world.step(until) {}
     }
 
     /// Shuts down members of a healthy cluster, one after another. What their programs write on

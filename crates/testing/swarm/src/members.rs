@@ -1,5 +1,7 @@
 //! Scenario commands for members: selection, faults, partitions, and registers to test them with.
 
+mod stop;
+
 use std::ops::Sub;
 use std::time::Duration;
 

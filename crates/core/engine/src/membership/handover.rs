@@ -91,7 +91,7 @@ impl Handover<'_> {
 
     /// Whether the pods with data must keep running until the others have moved. A Compose service
     /// stops after those that depend on it, and these serve until their replacements are available.
-    pub fn must_move_first(node: &str, view: &View) -> bool {
+    pub(crate) fn must_move_first(node: &str, view: &View) -> bool {
         let mut pods = view.indexed(&PODS, "spec.nodeName", node);
         pods.any(|pod| {
             pod.metadata().labels.contains_key(PROJECT_LABEL)

@@ -24,7 +24,7 @@ pub(super) async fn start(
     member: &mut Member,
 ) -> Result<Option<SocketAddr>, Error> {
     let settings = &process.settings;
-    let plane = Arc::clone(&member.api.data_plane);
+    let plane = Arc::clone(member.api.data_plane());
     start_lan(process, member);
     // Members in one process would compete for the same ports, so only the leader opens them.
     let opens = if process.is_single() {
@@ -53,7 +53,7 @@ pub(super) async fn start(
     };
     let has_ingress = options.http.is_some() || options.https.is_some();
     // An Ingress needs the keys of its TLS hosts, which a worker must not have.
-    if has_ingress && !member.api.replica.is_worker {
+    if has_ingress && !member.api.replica().is_worker {
         let tls = IngressTls {
             provider: tls::server_provider(),
             default: tls::self_signed(DEFAULT_HOST)?,
@@ -66,7 +66,7 @@ pub(super) async fn start(
         );
     }
     if has_ingress || settings.node_ports().is_some() {
-        let reporter = if member.api.replica.is_worker {
+        let reporter = if member.api.replica().is_worker {
             Reporter::Worker
         } else {
             Reporter::FullMember
@@ -119,8 +119,8 @@ fn start_lan(process: &Process, member: &mut Member) {
     {
         let lan = Lan::new(
             Arc::clone(network),
-            Arc::clone(&member.api.replica),
-            Arc::clone(&member.api.data_plane.exposure),
+            Arc::clone(member.api.replica()),
+            Arc::clone(&member.api.data_plane().exposure),
             Arc::clone(&process.open_ports),
             directory.clone(),
             listening,

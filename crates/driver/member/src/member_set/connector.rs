@@ -111,7 +111,7 @@ impl Connector {
         let address = listener.local_addr().map_err(unusable)?;
         let listener = TcpListener::from_std(listener).map_err(unusable)?;
         let server = self.server();
-        let ca = server.api.keyring.identity().ca.clone();
+        let ca = server.api.keyring().identity().ca.clone();
         let endpoints = Endpoints {
             certificate: ServerCertificate::new(ca.clone(), &[], &[address.ip()])?,
             stand_in: None,

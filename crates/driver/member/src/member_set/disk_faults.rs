@@ -39,7 +39,7 @@ impl MemberSet {
     }
 
     /// Removes the files of the virtual disks, because the cluster has ended.
-    pub(super) fn remove_virtual_disks(&self) {
+    pub(crate) fn remove_virtual_disks(&self) {
         if let Some(disks) = &self.process.virtual_disks
             && let Err(error) = disks.remove_all()
         {

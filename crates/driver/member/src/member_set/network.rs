@@ -31,7 +31,7 @@ impl MemberSet {
             Box::pin(async move {
                 spin.note(|| format!("CONNECT {}:{}", to.host, to.port));
                 let server = servers.connect(None).await?;
-                connection(dial_from_host(&server.api.data_plane, &to).await, &stopped)
+                connection(dial_from_host(server.api.data_plane(), &to).await, &stopped)
             })
         }
     }

@@ -87,9 +87,9 @@ async fn start(
         if interrupted.is_cancelled() || members.server_of(id).is_ok() {
             return;
         }
-        // No other task runs before `restart` has begun, because the runtime has one thread.
+        // No other task runs before the start has begun, because the runtime has one thread.
         drop(beginning.take());
-        let outcome = members.restart(id).await;
+        let outcome = members.start(id).await;
         if interrupted.is_cancelled() {
             return members.kill(id);
         }

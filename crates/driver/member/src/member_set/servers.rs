@@ -19,7 +19,7 @@ pub struct Servers(RwLock<BTreeMap<MemberId, Arc<HttpServer>>>);
 
 impl Servers {
     /// Records the server of a member that has just started.
-    pub(super) fn set(&self, id: MemberId, server: &Arc<HttpServer>) {
+    pub(crate) fn set(&self, id: MemberId, server: &Arc<HttpServer>) {
         self.0.write().insert(id, Arc::clone(server));
     }
 
@@ -70,7 +70,8 @@ impl Servers {
 }
 
 /// Returns whether a fault has paused a member's node.
-pub(super) fn is_paused(server: &HttpServer) -> bool {
+pub(crate) fn is_paused(server: &HttpServer) -> bool {
     let api = &server.api;
-    server.replica.clock.is_virtual() && api.nodes.machine_faults.is_paused(&api.data_plane.node)
+    server.replica.clock.is_virtual()
+        && api.nodes().machine_faults.is_paused(&api.data_plane().node)
 }

@@ -101,7 +101,7 @@ pub(super) async fn free_range(
     config: &NodeConfig,
 ) -> Option<(Ipv4Addr, u8)> {
     let socket = socket(&process.settings)?;
-    let view = api.replica.local_view();
+    let view = api.replica().local_view();
     if view
         .object(&ObjectKey::new(NODES, "", &config.name))
         .is_some()
@@ -110,7 +110,7 @@ pub(super) async fn free_range(
     }
     let mut docker = options(process, config, socket);
     docker.state_dir.clone_from(&process.settings.data_dir);
-    range::reserve(&view, &api.options, docker, config.capacity.pods).await
+    range::reserve(&view, api.options(), docker, config.capacity.pods).await
 }
 
 /// Starts both runtimes, and records Docker Engine's features in the node's configuration.

@@ -95,25 +95,25 @@ fn is_starting(view: &View, name: &str) -> bool {
 pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
     let options = &process.settings;
     // A worker does not have the cluster's signing keys.
-    if !member.api.replica.is_worker {
+    if !member.api.replica().is_worker {
         member.spawn(
             "the certificate signer",
             coracle_credentials::signer::run(
                 member.reconciler(),
-                Arc::clone(&member.api.keyring),
-                Arc::clone(&member.api.replica),
+                Arc::clone(member.api.keyring()),
+                Arc::clone(member.api.replica()),
             ),
         );
-        if member.api.options.components.controllers {
+        if member.api.options().components.controllers {
             let filling = coracle_credentials::signer::fill_secrets(
                 member.reconciler(),
-                Arc::clone(&member.api.keyring),
+                Arc::clone(member.api.keyring()),
             );
             member.spawn("the token Secret controller", filling);
         }
     }
     // A worker sees only some of the workloads, so it cannot tell which images are unused.
-    if options.has_node() && !member.api.replica.is_worker {
+    if options.has_node() && !member.api.replica().is_worker {
         let remover = member.server.image_remover(None);
         let collection = remover.collect_plugin_images(member.reconciler());
         member.spawn("the removal of unused plugin images", collection);
@@ -136,7 +136,7 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
             member.api.copies().run(member.reconciler()),
         );
         // A worker sees only its own pods.
-        if options.listen.is_some() && !member.api.replica.is_worker {
+        if options.listen.is_some() && !member.api.replica().is_worker {
             let nodes = Arc::clone(&process.nodes);
             let name = process.name_of(member.id);
             let runtime = move || nodes.runtime(&name);
@@ -173,12 +173,12 @@ fn volume_directories(process: &Process, id: MemberId) -> Directories {
 /// Starts the controller that deletes the Nodes of removed members. This member must already be in
 /// the member list.
 pub(crate) fn start_removals(process: &Process, member: &mut Member) {
-    if !member.api.replica.is_worker {
+    if !member.api.replica().is_worker {
         let controller = RemovedNodes::new(member.id, process.name_of(member.id));
         let deleting = coracle_peers::removal::delete_nodes(
             controller,
             member.reconciler(),
-            Arc::clone(&member.api.replica),
+            Arc::clone(member.api.replica()),
         );
         member.spawn("the deletion of removed members' nodes", deleting);
     }

@@ -70,7 +70,7 @@ pub(super) async fn join(
     if options.host_network {
         // A helper may also start later, with its Engine. New containers wait for it.
         let _ = process.privileged.ready().await;
-        config.cluster_dns = coracle_network::dns::address(&api.replica.local_view())
+        config.cluster_dns = coracle_network::dns::address(&api.replica().local_view())
             .into_iter()
             .collect();
     }
@@ -78,7 +78,7 @@ pub(super) async fn join(
     name_runtimes(&mut config, !functions.is_empty())?;
     // A worker is not trusted with copies. Under virtual time, they are on the virtual disk.
     let holds_copies =
-        !api.replica.is_worker && (options.clock != ClusterClock::System || has_disk(process));
+        !api.replica().is_worker && (options.clock != ClusterClock::System || has_disk(process));
     if holds_copies {
         for runtime in config.runtimes.values_mut() {
             runtime.features.insert(RuntimeFeature::ReplicatedVolumes);
@@ -91,9 +91,9 @@ pub(super) async fn join(
                 config.address = address;
             }
             config.port = api
-                .data_plane
+                .data_plane()
                 .api_address
-                .filter(|_| !api.replica.is_worker)
+                .filter(|_| !api.replica().is_worker)
                 .map_or(0, |at| at.port());
             config.capacity = options.capacity_or(machine_capacity);
             describe_machine(&mut config, options.data_dir.as_deref());
@@ -126,7 +126,7 @@ pub(super) async fn join(
         }
         ClusterClock::Virtual => {
             let placement = Placement::Inline {
-                wall: api.replica.now().wall,
+                wall: api.replica().now().wall,
                 seed: api.fork_rng().next_u64(),
             };
             (placement, Arc::new(NodeMemory::new(memory_max)))
@@ -139,13 +139,13 @@ pub(super) async fn join(
     config.labels.insert(api.node_role().into(), String::new());
     register(api, &mut config, range).await?;
     let overflow = Overflow {
-        pod_network: api.options.ranges.pod_network,
-        pod_prefix: api.options.ranges.pod_prefix,
+        pod_network: api.options().ranges.pod_network,
+        pod_prefix: api.options().ranges.pod_prefix,
     };
     config.overflow_range = overflow.of_node(config.pod_range.0, config.pod_range.1);
-    if let Some(request) = services::cleanup_request(&api.replica.local_view(), &config) {
+    if let Some(request) = services::cleanup_request(&api.replica().local_view(), &config) {
         let own = Arc::clone(api);
-        let mut views = api.replica.views.clone();
+        let mut views = api.replica().views.clone();
         let cleanup = async move {
             let is_current = views.wait_for(coracle_engine::has_state).await.is_ok();
             if is_current && let Some(status) = own.respond(request).await.failure() {
@@ -157,7 +157,7 @@ pub(super) async fn join(
         };
         // A member without a majority must still start its node, so it sends the request in the
         // background.
-        if api.replica.is_current() {
+        if api.replica().is_current() {
             cleanup.await;
         } else {
             drop(coracle_os::task::spawn(cleanup));
@@ -168,10 +168,10 @@ pub(super) async fn join(
         messages: sender.clone(),
         logs: Arc::clone(&process.logs),
         budgets: process.nodes.budgets.clone(),
-        options: Arc::clone(&api.options),
-        key_values: Arc::new(Pods::new(Arc::clone(&api.key_values))),
-        databases: api.databases.host(),
-        data_plane: Arc::downgrade(&api.data_plane),
+        options: Arc::clone(api.options()),
+        key_values: Arc::new(Pods::new(Arc::clone(api.key_values()))),
+        databases: api.databases().host(),
+        data_plane: Arc::downgrade(api.data_plane()),
         machine_faults: Arc::clone(&process.nodes.machine_faults),
         store_faults: process.store_faults.clone(),
         functions: OnceLock::new(),
@@ -183,7 +183,7 @@ pub(super) async fn join(
         .transpose()?;
     if options.clock == ClusterClock::System {
         let images = Arc::clone(&process.images);
-        let shutdown = api.replica.shutdown.clone();
+        let shutdown = api.replica().shutdown.clone();
         let meter = Meter {
             images,
             volumes: Arc::clone(&process.nodes.volumes),
@@ -293,7 +293,7 @@ fn start_volumes(
         take_descriptors: open_files::take,
     });
     // A volume may have its majority although the cluster has none.
-    let reconciler = member.reconciler().with_local_views(&member.api.replica);
+    let reconciler = member.reconciler().with_local_views(member.api.replica());
     let running = hosts.run(Arc::clone(&host), reconciler);
     member.spawn("the replication of volumes", running);
     Ok(host)

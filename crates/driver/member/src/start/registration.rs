@@ -24,7 +24,7 @@ pub(super) async fn register(
     range: Option<(Ipv4Addr, u8)>,
 ) -> Result<(), Error> {
     let key = ObjectKey::new(NODES, "", &config.name);
-    if api.replica.local_view().object(&key).is_none() {
+    if api.replica().local_view().object(&key).is_none() {
         let mut node = json!({
             "kind": "Node", "apiVersion": "v1",
             "metadata": {"name": config.name, "labels": config.labels, "annotations": config.annotations},
@@ -38,8 +38,8 @@ pub(super) async fn register(
         let create = |node| {
             api.respond(Request::new(Method::Post, "/api/v1/nodes", user.clone()).json(node))
         };
-        let range =
-            range.or_else(|| wide_range(&api.replica.view(), &api.options, config.capacity.pods));
+        let range = range
+            .or_else(|| wide_range(&api.replica().view(), api.options(), config.capacity.pods));
         let mut refused = true;
         if let Some((network, prefix)) = range {
             let mut with_range = node.clone();
@@ -58,7 +58,7 @@ pub(super) async fn register(
         }
     }
     let range = api
-        .replica
+        .replica()
         .local_view()
         .object(&key)
         .map(|node| node.value(None)["spec"]["podCIDR"].clone());

@@ -10,6 +10,7 @@ use std::time::Duration;
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::resources::INGRESSES;
 use coracle_engine::Input;
+use coracle_engine::membership::life_cycle::ADDRESS_WAIT;
 use coracle_engine::membership::shared_address::holder;
 use coracle_network::exposure::{Assignment, DRAIN_GRACE, Holding, shared_address};
 use coracle_os::task::spawn_blocking;
@@ -30,8 +31,6 @@ const ANNOUNCEMENT_PERIOD: u32 = 150;
 /// ended. New clients wait meanwhile.
 const DRAIN_WAIT: Duration = DRAIN_GRACE.saturating_add(Duration::from_millis(300));
 const DRAIN_POLL: Duration = Duration::from_millis(50);
-/// How long a stopping holder waits until the cluster has recorded its withdrawal.
-const HAND_OVER_WAIT: Duration = Duration::from_secs(4);
 
 /// Why a member cannot hold the shared address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -80,7 +79,7 @@ impl Lan {
         let mut views = self.replica.views.clone();
         let released = views.wait_for(|view| holder(view) != Some(self.network.me));
         // If this fails, the lease expires.
-        let _ = timeout(HAND_OVER_WAIT, released).await;
+        let _ = timeout(ADDRESS_WAIT, released).await;
     }
 
     pub(super) async fn hold_address(&self) {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use coracle_api::workload::shutdown::STOP_TIME_MAX;
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Credential;
@@ -15,7 +14,6 @@ use coracle_engine::membership::role_change::{
 };
 use coracle_engine::worker::secrets_of;
 use coracle_engine::{ClusterRecord, Input, MemberRecord, Wants};
-use coracle_member_handle::supervisor::MemberCommand;
 use coracle_peers::removal;
 use coracle_raft::MemberId;
 use coracle_routes::types::{
@@ -31,7 +29,6 @@ use serde_json::json;
 
 use crate::admit;
 use crate::http::HttpServer;
-use crate::shutdown::Stop;
 
 /// Users in this group may do everything. Routes that grant equivalent power require this group,
 /// regardless of roles.
@@ -167,82 +164,18 @@ async fn change_member(
     Ok(earlier)
 }
 
-pub(super) fn stop(server: &HttpServer, user: &UserInfo) -> Stop {
-    tracing::info!(user = user.name, "asked to stop");
-    Stop {
-        api: Arc::clone(&server.api),
-        supervisor: Arc::clone(&server.supervisor),
-        is_in_memory: server.origin.data_dir.is_none(),
-        user: user.clone(),
-    }
-}
-
-/// Stops a member. The embedding program stops a local member, while a remote one is sent a
-/// shutdown request.
 pub(super) async fn stop_member(
-    server: &Arc<HttpServer>,
+    server: &HttpServer,
     named: MemberParameters,
     user: &UserInfo,
 ) -> Result<StopReport, Status> {
     let member = named_member(&server.replica.view(), named)?;
-    let Some(network) = server.api.peers.network() else {
-        // With no member running, nothing could serve a request to restart one or stop the process.
-        let runs_beside = |other: &MemberRecord| {
-            other.id != member.id && !server.api.peers.is_member_unresponsive(other.id)
-        };
-        if !MemberRecord::all(&server.replica.view())
-            .iter()
-            .any(runs_beside)
-        {
-            let id = member.id.0;
-            return Err(Status::bad_request(format!(
-                "member {id} is the last one that runs; `coracle down` stops it"
-            )));
-        }
-        let (reply, problems) = tokio::sync::oneshot::channel();
-        send_order(server, MemberCommand::Stop(member.id, reply), &member)?;
-        return match tokio::time::timeout(STOP_TIME_MAX, problems).await {
-            Ok(Ok(problems)) => Ok(StopReport {
-                problems,
-                ..StopReport::default()
-            }),
-            _ => Err(Status::bad_request(
-                "the host process has not stopped the member",
-            )),
-        };
-    };
-    let stop = stop(server, user);
-    if member.id != network.me {
-        return stop.stop_peer(network, &member).await;
-    }
-    let report = stop.prepare().await;
-    stop.begin();
-    report
+    server.life_cycle.stop_member(&member, user).await
 }
 
 pub(super) fn start_member(server: &HttpServer, named: MemberParameters) -> Result<(), Status> {
     let member = named_member(&server.replica.view(), named)?;
-    send_order(server, MemberCommand::Start(member.id), &member)
-}
-
-/// Asks the embedding program to stop or start one of its members.
-fn send_order(
-    server: &HttpServer,
-    order: MemberCommand,
-    member: &MemberRecord,
-) -> Result<(), Status> {
-    if server.api.peers.network().is_some() {
-        let message = format!(
-            "member {} runs on another machine; run `coracle up` on {}",
-            member.id.0, member.name
-        );
-        return Err(Status::bad_request(message));
-    }
-    server
-        .supervisor
-        .orders
-        .try_send(order)
-        .map_err(|_| Status::bad_request("the host process does not stop or start its members"))
+    server.life_cycle.start_member(&member)
 }
 
 /// Removes a member, and waits for the deletion of its node and its pods.

@@ -36,6 +36,7 @@ use crate::api_server::{ApiServer, requester};
 use crate::audit::AuditLog;
 use crate::fault::injector::{Exchange, Injector, Outcome, Recorded};
 use crate::fault::{Effect, Fault, Subject};
+use crate::life_cycle::LifeCycle;
 use crate::member_health::Origin;
 
 /// Sessions, admission and limits for clients and joining machines.
@@ -65,6 +66,7 @@ pub struct HttpServer {
     pub api: Arc<ApiServer>,
     pub replica: Arc<Replica>,
     pub supervisor: Arc<Supervisor>,
+    pub life_cycle: Arc<dyn LifeCycle>,
     pub access: Access,
     pub origin: Origin,
     /// The directory of the data key, which also gets the backup key. A cluster in memory has none.

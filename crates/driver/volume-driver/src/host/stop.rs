@@ -1,12 +1,12 @@
-//! The steps of a node's orderly stop.
+//! The steps of an orderly stop that concern a node's copies. `MemberStop` decides their order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 
-use coracle_api::ObjectKey;
 use coracle_engine::membership::dependents::{Awaited, Dependent, StoppingNode, was_killed};
+use coracle_engine::membership::life_cycle::{COPIES_WAIT, DEMOTION_WAIT, FLUSH_WAIT, Unsaved};
 use coracle_member_handle::replica::Replica;
 use coracle_volume::copy::{Input, Output};
 use futures_util::future::join_all;
@@ -17,36 +17,10 @@ use crate::VolumeHosts;
 use crate::running::RunningCopy;
 use crate::status::ask;
 
-/// How long a stopping node waits for its last changes, and then for other nodes to take over.
-const FLUSH_WAIT: Duration = Duration::from_secs(5);
-const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
-/// How long it waits for primaries to take over its votes. Their volumes stop if they have not.
-const DEMOTION_WAIT: Duration = Duration::from_secs(10);
-/// How often it looks whether they have.
+/// How often a stopping node looks whether what it waits for has happened.
 const STOP_POLL: Duration = Duration::from_millis(5);
 /// How often it looks whether the pods on other nodes have saved.
 const DEPENDENTS_POLL: Duration = Duration::from_millis(50);
-
-/// Data that a stop could not save. A claim is named as `NAMESPACE/NAME`.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unsaved {
-    #[error(
-        "the last changes to the claim {claim} have not reached a majority of its copies, and may be lost"
-    )]
-    Changes { claim: String },
-    #[error(
-        "the claim {claim} has lost its majority before its pods on {writer} had saved; start this machine again before you stop that one"
-    )]
-    OtherPods { claim: String, writer: String },
-    #[error(
-        "the pod {}/{} has not exited within its grace period and was killed, so it may not have saved its data",
-        pod.namespace,
-        pod.name
-    )]
-    Killed { pod: ObjectKey },
-    #[error("the node {node} does not respond, so its pods may not have saved their data")]
-    OwnPods { node: String },
-}
 
 impl VolumeHost {
     /// Waits, for a limited time, until a majority has the changes that were not synced.
@@ -56,8 +30,7 @@ impl VolumeHost {
     }
 
     /// Flushes the volumes that this node writes, and gives them up. Call it once their pods have
-    /// exited. It must not wait for [`Self::wait_for_dependents`], or two nodes that stop at once
-    /// would wait for each other.
+    /// exited.
     pub async fn stop_writing(&self) -> Vec<Unsaved> {
         let unsaved = self.flush().await;
         for copy in self.all() {
@@ -134,7 +107,7 @@ impl VolumeHost {
             copy.step(Input::Stop);
         }
         // This is best effort. Otherwise the others notice the silence a few seconds later.
-        until(HAND_OVER_WAIT, || {
+        until(COPIES_WAIT, || {
             copies.iter().all(|copy| copy.has_handed_over())
         })
         .await;

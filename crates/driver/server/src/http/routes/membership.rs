@@ -2,12 +2,14 @@
 
 use axum::body::Body;
 use bytes::Bytes;
+use coracle_api::Status;
+use coracle_engine::membership::life_cycle::StopRequest;
 use coracle_routes::table::{
     GetStopRisks, HoldServices, ListMembers, MeetMember, PrepareClusterShutdown, PrepareShutdown,
     PromoteMember, RemoveMember, SaveClaims, Shutdown, StartMember, StopMember, StopPods,
     TransferLeader,
 };
-use coracle_routes::types::Empty;
+use coracle_routes::types::{Empty, StopReport};
 use http::Response;
 
 use super::{Incoming, Outcome, decode, reply};
@@ -57,7 +59,7 @@ impl Incoming<'_> {
 
     pub(super) fn shutdown(&self) -> Response<Body> {
         let user = &self.request.user;
-        admin::stop(self.server, user).begin();
+        self.server.life_cycle.shut_down(user);
         reply(Shutdown, &Empty {})
     }
 
@@ -67,39 +69,34 @@ impl Incoming<'_> {
     }
 
     pub(super) async fn prepare_shutdown(&self) -> Outcome {
-        let user = &self.request.user;
-        Ok(reply(
-            PrepareShutdown,
-            &admin::stop(self.server, user).prepare().await?,
-        ))
+        let report = self.prepare_stop(StopRequest::Process).await?;
+        Ok(reply(PrepareShutdown, &report))
     }
 
     pub(super) async fn prepare_cluster_shutdown(&self) -> Outcome {
-        let user = &self.request.user;
-        let report = admin::stop(self.server, user).prepare_cluster().await?;
+        let report = self.prepare_stop(StopRequest::Cluster).await?;
         Ok(reply(PrepareClusterShutdown, &report))
     }
 
     pub(super) async fn save_claims(&self) -> Outcome {
-        let user = &self.request.user;
-        Ok(reply(
-            SaveClaims,
-            &admin::stop(self.server, user).save().await?,
-        ))
+        let report = self.prepare_stop(StopRequest::SaveClaims).await?;
+        Ok(reply(SaveClaims, &report))
     }
 
     pub(super) async fn hold_services(&self, bytes: Bytes) -> Outcome {
         let user = &self.request.user;
         let request = decode(HoldServices, bytes)?;
-        let needed = admin::stop(self.server, user).hold(request).await;
+        let needed = self.server.life_cycle.hold_services(request, user).await;
         Ok(reply(HoldServices, &needed))
     }
 
     pub(super) async fn stop_pods(&self) -> Outcome {
+        let report = self.prepare_stop(StopRequest::StopPods).await?;
+        Ok(reply(StopPods, &report))
+    }
+
+    async fn prepare_stop(&self, request: StopRequest) -> Result<StopReport, Status> {
         let user = &self.request.user;
-        Ok(reply(
-            StopPods,
-            &admin::stop(self.server, user).stop_pods().await?,
-        ))
+        self.server.life_cycle.prepare(request, user).await
     }
 }

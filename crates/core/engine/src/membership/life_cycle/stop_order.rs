@@ -18,7 +18,7 @@ type Services = BTreeSet<ServiceName>;
 
 /// The dependencies between the nodes of a cluster that is stopping.
 #[derive(Debug, Default)]
-pub struct StopOrder {
+pub(super) struct StopOrder {
     nodes: BTreeMap<String, NodeServices>,
 }
 
@@ -31,7 +31,7 @@ struct NodeServices {
 }
 
 impl StopOrder {
-    pub fn new(view: &View) -> Self {
+    pub(super) fn new(view: &View) -> Self {
         let pods: Vec<_> = view
             .list(&PODS, None)
             .filter(|pod| pod.metadata().labels.contains_key(PROJECT_LABEL))
@@ -62,7 +62,7 @@ impl StopOrder {
     }
 
     /// Whether a node has pods that wait for another node's, or that another node's wait for.
-    pub fn involves(&self, node: &str) -> bool {
+    pub(super) fn involves(&self, node: &str) -> bool {
         let is_awaited = |own: &NodeServices| {
             let mut others = self.beside(node);
             others.any(|other| !other.provided.is_disjoint(&own.needed))
@@ -71,7 +71,7 @@ impl StopOrder {
     }
 
     /// Returns the services of a node that pods on other nodes still need.
-    pub fn held_on(&self, node: &str) -> Vec<ServiceName> {
+    pub(super) fn held_on(&self, node: &str) -> Vec<ServiceName> {
         let provided = self.nodes.get(node).into_iter().flat_map(|it| &it.provided);
         provided
             .filter(|service| self.beside(node).any(|it| it.needed.contains(*service)))
@@ -81,7 +81,7 @@ impl StopOrder {
 
     /// Records what the remaining pods of a node need. That can only become less, so a worker cannot
     /// hold up a service that none of its pods depends on.
-    pub fn report(&mut self, node: &str, needed: &[ServiceName]) {
+    pub(super) fn report(&mut self, node: &str, needed: &[ServiceName]) {
         if let Some(own) = self.nodes.get_mut(node) {
             own.needed.retain(|service| needed.contains(service));
         }
