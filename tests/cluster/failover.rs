@@ -154,3 +154,13 @@ async fn a_wait_outlives_the_member_that_it_began_on() {
     waited.unwrap();
     cluster.shutdown().await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_kept_no_log_refuses_to_restart_as_an_empty_cluster() {
+    let builder = Cluster::builder().clock(ClusterClock::Virtual);
+    let cluster = builder.fake_nodes(1).start().await.unwrap();
+    cluster.member(1).kill();
+    let error = cluster.member(1).start().await.unwrap_err();
+    assert_eq!(error.kind(), coracle::ErrorKind::Invalid);
+    assert!(error.to_string().contains("`data_dir`"), "{error}");
+}

@@ -656,8 +656,8 @@ impl ClusterMember<'_> {
     }
 
     /// Kills the member, as in a crash. It stops responding, abandons requests in flight, and loses
-    /// its node's pods. It keeps its durable state, even in an in-memory cluster. Does nothing if
-    /// the member is already stopped.
+    /// its node's pods. It keeps its durable state for [`Self::start`], even in an in-memory
+    /// cluster of several members. Does nothing if the member is already stopped.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -713,6 +713,9 @@ impl ClusterMember<'_> {
     ///
     /// Fails if the member is already running, its address is in use, its data is unusable, or it
     /// finds no leader in time. Also fails once the cluster has stopped.
+    ///
+    /// The only member of a cluster in memory keeps no log, unless it has a real node under virtual
+    /// time. Its restart fails with [`ErrorKind::Invalid`].
     pub async fn start(&self) -> ClusterResult<()> {
         self.cluster.members.start(self.id).await
     }

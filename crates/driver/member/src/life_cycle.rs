@@ -102,12 +102,21 @@ impl MemberSet {
         let restart = Restart {
             has_process_stopped: self.process.shutdown.is_cancelled(),
             is_running: self.server_of(id).is_ok(),
+            has_log: self.process.keeps_log_of(id),
         };
         restart.check().map_err(|refusal| match refusal {
             RestartRefusal::ProcessStopped => self.why_stopped(),
             RestartRefusal::Running => Error::new(
                 ErrorKind::Invalid,
                 format!("member {} is already running", id.0),
+            ),
+            RestartRefusal::NoLog => Error::new(
+                ErrorKind::Invalid,
+                format!(
+                    "member {} cannot restart, because the only member of a cluster in memory \
+                     keeps no log; build the cluster with a `data_dir`, or with `members(3)`",
+                    id.0
+                ),
             ),
         })?;
         // The previous instance may still hold the port and the lock on the log.

@@ -299,6 +299,11 @@ impl Process {
         self.peers.network().map(|_| Gate::default())
     }
 
+    /// Whether a member's log outlives it, so that it can restart.
+    pub(crate) fn keeps_log_of(&self, id: MemberId) -> bool {
+        self.directory.is_some() || self.disk_of(id).is_some()
+    }
+
     fn disk_of(&self, id: MemberId) -> Option<Arc<MemoryDisk>> {
         // Under virtual time, a fault can crash and reboot even the only node.
         let can_reboot = self.clock.is_virtual() && self.node_of(id).is_some();

@@ -131,6 +131,8 @@ pub struct Restart {
     /// Whether the process has stopped all of its members, on request or after a failure.
     pub has_process_stopped: bool,
     pub is_running: bool,
+    /// Whether the member has written its log to a file, or to memory that outlives it.
+    pub has_log: bool,
 }
 
 /// Why a member may not start again.
@@ -140,6 +142,8 @@ pub enum RestartRefusal {
     ProcessStopped,
     /// A second instance would need the port and the log of the first.
     Running,
+    /// The member would found a new, empty cluster, and report that as a restart.
+    NoLog,
 }
 
 impl Restart {
@@ -149,6 +153,8 @@ impl Restart {
             Err(RestartRefusal::ProcessStopped)
         } else if self.is_running {
             Err(RestartRefusal::Running)
+        } else if !self.has_log {
+            Err(RestartRefusal::NoLog)
         } else {
             Ok(())
         }

@@ -252,6 +252,7 @@ fn only_a_stopped_member_of_a_running_process_may_restart() {
     let stopped = Restart {
         has_process_stopped: false,
         is_running: false,
+        has_log: true,
     };
     let running = Restart {
         is_running: true,
