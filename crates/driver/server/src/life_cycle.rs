@@ -23,11 +23,7 @@ pub trait LifeCycle: std::fmt::Debug + Send + Sync {
     fn shut_down(&self, user: &UserInfo);
 
     /// Holds back the Compose services that pods on other members need while the cluster stops.
-    fn hold_services<'a>(
-        &'a self,
-        request: HeldServices,
-        user: &'a UserInfo,
-    ) -> BoxFuture<'a, NeededServices>;
+    fn hold_services(&self, request: HeldServices) -> BoxFuture<'_, NeededServices>;
 
     /// Stops one member, in this process or on another machine, while the others keep running.
     fn stop_member<'a>(

@@ -52,12 +52,7 @@ impl LifeCycle for Requests {
         self.stop_in_background();
     }
 
-    fn hold_services<'a>(
-        &'a self,
-        request: HeldServices,
-        user: &'a UserInfo,
-    ) -> BoxFuture<'a, NeededServices> {
-        log_request(user);
+    fn hold_services(&self, request: HeldServices) -> BoxFuture<'_, NeededServices> {
         Box::pin(hold_own_services(&self.stopper.api, request))
     }
 

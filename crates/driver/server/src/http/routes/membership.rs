@@ -84,9 +84,8 @@ impl Incoming<'_> {
     }
 
     pub(super) async fn hold_services(&self, bytes: Bytes) -> Outcome {
-        let user = &self.request.user;
         let request = decode(HoldServices, bytes)?;
-        let needed = self.server.life_cycle.hold_services(request, user).await;
+        let needed = self.server.life_cycle.hold_services(request).await;
         Ok(reply(HoldServices, &needed))
     }
 
