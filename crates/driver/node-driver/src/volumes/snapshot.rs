@@ -91,7 +91,7 @@ impl Volumes {
         Archives::receive(self.snapshot(node, names).await?).await
     }
 
-    /// Streams the frames from which [`Archives`] reads.
+    /// Streams the frames from which `Archives` reads.
     pub async fn snapshot(&self, node: &str, names: Vec<String>) -> Result<Chunks, VolumeError> {
         if self.link.remote.has(node) {
             let volumes = TransferParameters {
