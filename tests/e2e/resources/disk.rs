@@ -319,6 +319,12 @@ fn a_restore_costs_no_other_claim_its_only_copy() {
     until_kept(&cluster, "default/photos", 1);
     local_claim(&cluster, "other", "a");
     create_claim(&cluster, "photos", "replicated", "a");
+    // A node sets 2 MiB of this disk aside when it opens its first copy, which happens after the
+    // claim is bound. If that came after the next step, it would make the disk low.
+    eventually("the copy is open", || {
+        let list = run("volume list").ok();
+        list.contains("a (follower").then_some(()).ok_or(list)
+    });
 
     // The disk is low with less than 3.2 MiB.
     disk.leave(5 << 20);
