@@ -8,6 +8,7 @@ tests! {
     stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another: [],
     up_and_down_find_a_process_whose_first_member_is_stopped: [],
     the_last_running_member_of_a_process_cannot_be_stopped: [],
+    the_last_two_members_of_a_process_cannot_be_stopped_at_once: [],
 }
 
 fn any_member_answers_and_any_of_them_may_lead() {
@@ -145,6 +146,22 @@ fn the_last_running_member_of_a_process_cannot_be_stopped() {
     );
     let down = Advice::at(&error, "is the last one that runs");
     down.with("--kubeconfig kubeconfig").run(&cluster).ok();
+    assert!(cluster.wait_for_exit().success());
+}
+
+fn the_last_two_members_of_a_process_cannot_be_stopped_at_once() {
+    let mut cluster = Cluster::with(&Options {
+        arguments: &["--members", "3"],
+        ..Options::default()
+    });
+    let stop = |id| cluster.coracle(&["members", "stop", id, "--data-dir", "data"]);
+    stop("1").ok();
+    // Either may be refused, or may lose its connection to the member that stops.
+    std::thread::scope(|scope| {
+        scope.spawn(|| stop("2"));
+        scope.spawn(|| stop("3"));
+    });
+    cluster.coracle(&["down", "--data-dir", "data"]).ok();
     assert!(cluster.wait_for_exit().success());
 }
 

@@ -47,8 +47,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use coracle_engine::MemberRecord;
 use coracle_engine::membership::life_cycle::{
     CATCH_UP_WAIT, Preparation, Restart, RestartRefusal, StoppingProcess, Unsaved,
+    check_is_not_last,
 };
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_raft::MemberId;
@@ -58,7 +60,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use self::requests::MemberCommand;
+use self::requests::{MemberCommand, StopOutcome};
 use self::steps::{Stopper, messages};
 use crate::member::Member;
 use crate::member_set::{MemberSet, is_paused};
@@ -279,10 +281,19 @@ impl MemberSet {
     }
 
     /// Like [`Self::stop`]. The reply comes early, because this member may have to deliver it.
-    async fn stop_for_client(&self, id: MemberId, reply: oneshot::Sender<Vec<String>>) {
+    async fn stop_for_client(&self, id: MemberId, reply: oneshot::Sender<StopOutcome>) {
+        // The others may have stopped while this command was in the queue.
+        if let Ok(server) = self.server_of(id) {
+            let members = MemberRecord::all(&server.replica.local_view());
+            let runs = |other| self.server_of(other).is_ok();
+            if let Err(refusal) = check_is_not_last(id, &members, runs) {
+                let _ = reply.send(Err(refusal));
+                return;
+            }
+        }
         let HandoverProblems { unsaved, unmoved } = self.hand_over(id).await;
         // The client may have gone away.
-        let _ = reply.send([unsaved, unmoved].concat());
+        let _ = reply.send(Ok([unsaved, unmoved].concat()));
         let _ = self.end(id).await;
     }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use coracle_api::workload::shutdown::STOP_TIME_MAX;
 use coracle_api::{Status, UserInfo};
 use coracle_engine::MemberRecord;
-use coracle_engine::membership::life_cycle::{StopRequest, StoppingProcess, check_is_not_last};
+use coracle_engine::membership::life_cycle::{
+    LastMember, StopRequest, StoppingProcess, check_is_not_last,
+};
 use coracle_member_handle::supervisor::Supervisor;
 use coracle_os::task::spawn;
 use coracle_raft::MemberId;
@@ -18,11 +20,14 @@ use tokio::time::timeout;
 use super::peers::{PeerStop, hold_own_services};
 use super::steps::{Stopper, messages};
 
+/// A message for everything that a stopping member could not save, or the refusal to stop it.
+pub(crate) type StopOutcome = Result<Vec<String>, LastMember>;
+
 /// A command to the embedding program about one of its members.
 #[derive(Debug)]
 pub(crate) enum MemberCommand {
-    /// Stop a member. The channel first gets a message for everything that it could not save.
-    Stop(MemberId, oneshot::Sender<Vec<String>>),
+    /// Stop a member. The channel gets the outcome before the member ends.
+    Stop(MemberId, oneshot::Sender<StopOutcome>),
     /// Restart a stopped member.
     Start(MemberId),
 }
@@ -144,13 +149,13 @@ impl Requests {
         let api = &self.stopper.api;
         let members = MemberRecord::all(&api.replica().view());
         let responds = |other| !api.peers().is_member_unresponsive(other);
-        check_is_not_last(member, &members, responds)
-            .map_err(|refusal| Status::bad_request(refusal.to_string()))?;
+        let refused = |refusal: LastMember| Status::bad_request(refusal.to_string());
+        check_is_not_last(member, &members, responds).map_err(refused)?;
         let (reply, problems) = oneshot::channel();
         self.send_order(MemberCommand::Stop(member, reply))?;
         match timeout(STOP_TIME_MAX, problems).await {
-            Ok(Ok(problems)) => Ok(StopReport {
-                problems,
+            Ok(Ok(outcome)) => Ok(StopReport {
+                problems: outcome.map_err(refused)?,
                 ..StopReport::default()
             }),
             _ => Err(Status::bad_request(
