@@ -9,6 +9,7 @@ pub(crate) mod kill_loop;
 pub(crate) mod machines;
 pub(crate) mod members;
 pub(crate) mod revocation;
+pub(crate) mod stopping;
 pub(crate) mod upgrade;
 pub(crate) mod workers;
 
@@ -24,6 +25,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     machines::TESTS,
     members::TESTS,
     revocation::TESTS,
+    stopping::TESTS,
     upgrade::TESTS,
     workers::TESTS,
 ];

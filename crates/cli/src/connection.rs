@@ -454,6 +454,16 @@ impl Connection {
         )
     }
 
+    /// Returns whether the process has begun to stop, or `None` if it does not respond.
+    pub(crate) async fn is_stopping(&self) -> Option<bool> {
+        let request = self.send(Method::GET, "/readyz/shutdown", None, Vec::new());
+        match tokio::time::timeout(Duration::from_secs(2), request).await {
+            Ok(Ok((200, _))) => Some(false),
+            Ok(Ok((500, _))) => Some(true),
+            _ => None,
+        }
+    }
+
     /// Returns whether the member responds and reports that it is ready.
     pub(crate) async fn is_ready(&self) -> bool {
         let request = self.send(Method::GET, "/readyz", None, Vec::new());

@@ -1,9 +1,9 @@
 //! The file `server.json` in a data directory, which holds the address of the member running there.
 //! That process keeps the file locked while it serves.
 //!
-//! The contents are only valid while the file is locked, and no lock survives a power failure. The
-//! file therefore needs no sync, and corruption is harmless. It is kept after a stop and
-//! overwritten in place, because a start on a full disk could not create it.
+//! The contents describe a running process only while the file is locked, so a damaged file never
+//! prevents a start. It is kept after a stop and overwritten in place, because a start on a full
+//! disk could not create it.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use coracle_api::workload::shutdown::STOP_TIME_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::connection::{self, Connection};
@@ -20,6 +21,8 @@ use crate::terminal::note;
 
 /// How long a process may take to stop. Its node alone may take 75 seconds to remove containers.
 const EXIT_TIMEOUT: Duration = Duration::from_mins(2);
+/// How often a command looks whether a process has stopped.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time after which a command reports a slow stop.
 pub(crate) const SLOW_STOP: Duration = Duration::from_secs(15);
 
@@ -38,7 +41,10 @@ pub(crate) struct ServerFile {
 /// The options of a process that neither `options.json` nor the cluster's settings have.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct StartOptions {
+    /// The address on which the first member listens.
     pub(crate) listen: Option<SocketAddr>,
+    /// The value of `--listen`, whose port may be 0.
+    pub(crate) requested_listen: Option<SocketAddr>,
     pub(crate) name: Option<String>,
     pub(crate) fake_nodes: usize,
     pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
@@ -72,6 +78,7 @@ impl ServerLock {
             .and_then(|mut file| {
                 file.write_all(&text)?;
                 file.set_len(text.len() as u64)?;
+                file.sync_data()?;
                 // Lock after writing, and in shared mode: Windows allows no writes to a locked
                 // file, and no reads under an exclusive lock.
                 file.lock_shared().map(|()| file)
@@ -106,7 +113,37 @@ pub(crate) fn read(data_dir: &Path) -> Option<ServerFile> {
     if !is_held(data_dir).ok()? {
         return None;
     }
+    contents(data_dir)
+}
+
+fn contents(data_dir: &Path) -> Option<ServerFile> {
     serde_json::from_slice(&fs::read(path(data_dir)).ok()?).ok()
+}
+
+/// Returns the `--listen` of the last process that served a data directory.
+pub(crate) fn last_requested_listen(data_dir: &Path) -> Option<SocketAddr> {
+    contents(data_dir)?.options.requested_listen
+}
+
+/// Like [`running`], but waits for the end of a member that is stopping. Such a member still
+/// responds while its pods exit, but whatever is started on it would end with it.
+pub(crate) async fn staying(data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
+    let deadline = Instant::now() + STOP_TIME_MAX;
+    let mut is_reported = false;
+    while let Some((entry, connection)) = running(data_dir).await? {
+        match connection.is_stopping().await {
+            Some(false) => return Ok(Some((entry, connection))),
+            Some(true) if !std::mem::replace(&mut is_reported, true) => {
+                note("The member is stopping. It starts again once it has stopped.");
+            }
+            _ => {}
+        }
+        if Instant::now() > deadline {
+            bail!("the member in {} has not stopped", data_dir.display());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(None)
 }
 
 /// Connects to the member that is running on a data directory, if any.
@@ -134,7 +171,7 @@ pub(crate) async fn running(data_dir: &Path) -> Result<Option<(Entry, Connection
                 "Waiting for process {pid}, which is not responding."
             ));
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(None)
 }

@@ -9,6 +9,7 @@ tests! {
     up_and_down_find_a_process_whose_first_member_is_stopped: [],
     the_last_running_member_of_a_process_cannot_be_stopped: [],
     the_last_two_members_of_a_process_cannot_be_stopped_at_once: [],
+    a_process_with_several_members_restarts_on_its_address: [],
 }
 
 fn any_member_answers_and_any_of_them_may_lead() {
@@ -163,6 +164,18 @@ fn the_last_two_members_of_a_process_cannot_be_stopped_at_once() {
     });
     cluster.coracle(&["down", "--data-dir", "data"]).ok();
     assert!(cluster.wait_for_exit().success());
+}
+
+fn a_process_with_several_members_restarts_on_its_address() {
+    let mut cluster = Cluster::not_started();
+    let address = format!("{}:9443", cluster.ip());
+    cluster.start(&["--members", "3", "--listen", &address]);
+    // The second restart must not depend on the first command line either.
+    for _ in 0..2 {
+        cluster.kill();
+        cluster.start(&[]);
+        assert_eq!(servers(&cluster)[0], address);
+    }
 }
 
 /// Returns the address of each member, as printed by `coracle up`.

@@ -40,6 +40,20 @@ pub(super) enum Scope {
     Cluster,
 }
 
+impl Scope {
+    /// Returns the message for a member that has gone without reporting the outcome of its stop.
+    fn unreported(self) -> &'static str {
+        match self {
+            Self::Machine => {
+                "the member no longer responds, and has not said whether its pods have saved their data"
+            }
+            Self::Cluster => {
+                "this member no longer responds, so the other machines may still be running; run `coracle down --all` on one of them"
+            }
+        }
+    }
+}
+
 pub(crate) async fn run(down: Down) -> Result<()> {
     let path = kubeconfig::path(down.selector.kubeconfig.as_deref())?;
     let default = down
@@ -190,7 +204,11 @@ pub(super) async fn stop(
             return Ok(Vec::new());
         }
     }
-    let problems = prepare(&connection, scope).await?;
+    let problems = match prepare(&connection, scope).await {
+        // The error of the broken connection would not say what is left to do.
+        Err(_) if !connection.is_alive().await => bail!(scope.unreported()),
+        prepared => prepared?,
+    };
     // A prepared process may exit before it has responded.
     if let Err(error) = connection.call(Shutdown, &(), &()).await
         && connection.is_alive().await

@@ -97,7 +97,7 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         manifests.set_default_namespace(&namespace)?;
     }
     if let Some(directory) = &data_dir
-        && let Some((entry, connection)) = server_file::running(directory).await?
+        && let Some((entry, connection)) = server_file::staying(directory).await?
     {
         let used = async {
             if let Some(joining) = joining {
@@ -124,7 +124,7 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         check_stopped_member(&up, directory)?;
     }
     let up = match &data_dir {
-        Some(directory) => member_options::restore(up, directory)?,
+        Some(directory) => with_last_listen(member_options::restore(up, directory)?, directory)?,
         None => up,
     };
     if !up.background.is_service() {
@@ -174,6 +174,15 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         Some(reason) => bail!(reason),
         None => result.and(stopped).and(removed),
     }
+}
+
+/// Repeats the last `--listen` of a process with several members. Only a member that has a process
+/// to itself has its address in its state.
+fn with_last_listen(mut up: Up, data_dir: &Path) -> Result<Up> {
+    if up.listen.is_none() && cli::last_address(data_dir)?.is_none() {
+        up.listen = server_file::last_requested_listen(data_dir);
+    }
+    Ok(up)
 }
 
 /// Compares the command line with the member that a data directory holds.

@@ -271,13 +271,21 @@ impl MemberSet {
         while let Some(order) = orders.recv().await {
             match order {
                 MemberCommand::Stop(id, reply) => self.stop_for_client(id, reply).await,
-                MemberCommand::Start(id) => {
-                    if let Err(error) = self.start(id).await {
-                        tracing::error!(member = id.0, %error, "cannot start a member");
-                    }
+                MemberCommand::Start(id, reply) => {
+                    // The client may have gone away.
+                    let _ = reply.send(self.start_for_client(id).await);
                 }
             }
         }
+    }
+
+    /// Like [`Self::start`], but a client may repeat its request.
+    async fn start_for_client(&self, id: MemberId) -> ClusterResult<()> {
+        if self.server_of(id).is_ok() {
+            return Ok(());
+        }
+        let started = self.start(id).await;
+        started.inspect_err(|error| tracing::error!(member = id.0, %error, "cannot start a member"))
     }
 
     /// Like [`Self::stop`]. The reply comes early, because this member may have to deliver it.
@@ -345,6 +353,7 @@ impl MemberSet {
     /// Stops all members, and waits until their logs are written and their containers removed.
     /// Returns what could not be saved.
     pub async fn shutdown(&self) -> Vec<Unsaved> {
+        self.process.stopping.cancel();
         let unsaved = self.prepare_shutdown().await;
         self.stops.unsaved.get_or_init(|| unsaved.clone());
         self.process.shutdown.cancel();
@@ -388,6 +397,7 @@ impl MemberSet {
             can_hand_over: self.process.is_single() && responds,
         };
         let stopper = self.stops.stopper_of(id);
+        stopper.until_not_leading().await;
         let unsaved = stopper.prepare(process.preparation()).await;
         stopper.stop_remaining_pods().await;
         unsaved

@@ -116,6 +116,8 @@ pub struct Process {
     pub(crate) addresses: RwLock<BTreeMap<MemberId, SocketAddr>>,
     /// This process's membership record, if it can be part of a multi-machine cluster.
     pub(crate) member_file: Option<MemberFile>,
+    /// Cancelled when the process begins to prepare its stop. Its members still serve requests.
+    pub(crate) stopping: CancellationToken,
     pub shutdown: CancellationToken,
     pub(crate) audit: Option<Arc<AuditLog>>,
     /// The faults injected for all clients, if administrators are allowed to inject them.
@@ -414,6 +416,7 @@ impl Process {
                     is_in_memory: self.directory.is_none(),
                     can_hand_over: self.is_single(),
                 },
+                process_stopping: self.stopping.clone(),
                 orders: self.orders.0.clone(),
             }),
             supervisor,
@@ -547,7 +550,7 @@ impl Member {
             process.shutdown.child_token(),
         );
         let api = process.api_server(id, Arc::new(replica), options, rng);
-        let stopper = Arc::new(Stopper::new(Arc::clone(&api)));
+        let stopper = Arc::new(Stopper::new(Arc::clone(&api), &process.stopping));
         let server = Arc::new(process.http_server(id, &api, &stopper, metrics));
         // A member in the same process cannot wait for space in a queue, so it sends to the longer
         // one.
@@ -611,7 +614,7 @@ impl Member {
             Arc::new(process.server_options(address)),
             process.rng(),
         );
-        let stopper = Arc::new(Stopper::new(Arc::clone(&api)));
+        let stopper = Arc::new(Stopper::new(Arc::clone(&api), &process.stopping));
         let server = Arc::new(process.http_server(id, &api, &stopper, Arc::default()));
         let supervisor = Arc::clone(&server.supervisor);
         let worker = Worker {

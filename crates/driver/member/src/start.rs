@@ -197,6 +197,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             virtual_disks,
             addresses: RwLock::new(addresses),
             member_file,
+            stopping: CancellationToken::new(),
             shutdown: CancellationToken::new(),
             audit,
             _inline_guard: is_virtual.then(|| InlineGuard::new(&Handle::current())),

@@ -101,7 +101,17 @@ const ALWAYS_SERVED_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/versi
 
 /// The paths that a worker serves to its own machine's user, in addition to some routes in the
 /// route table.
-const WORKER_PATHS: [&str; 5] = ["/healthz", "/livez", "/readyz", "/version", "/metrics"];
+const WORKER_PATHS: [&str; 6] = [
+    "/healthz",
+    "/livez",
+    "/readyz",
+    SHUTDOWN_CHECK,
+    "/version",
+    "/metrics",
+];
+
+/// The readiness check that fails once the member has begun to stop, as in kube-apiserver.
+const SHUTDOWN_CHECK: &str = "/readyz/shutdown";
 
 /// Builds the router. A single handler receives everything, because the API server does its own
 /// routing.
@@ -376,6 +386,9 @@ fn failed_check(server: &HttpServer, path: &str) -> Option<String> {
         {
             "tasks failed: this member stops, and its log says why"
         }
+        "readyz" | "readyz/shutdown" if server.life_cycle.is_stopping() => {
+            "shutdown failed: this member is stopping"
+        }
         "readyz" if server.replica.quorum_loss().is_some() => {
             "quorum failed: this member reaches no majority"
         }
@@ -395,6 +408,10 @@ async fn answer(
 ) -> Result<Response<Body>, Status> {
     if let Some(failed) = failed_check(server, &path) {
         return Ok(body::plain(coracle_api::Response::text(500, failed)));
+    }
+    // This check does not depend on the state, so a member without a majority answers it too.
+    if path == SHUTDOWN_CHECK {
+        return Ok(body::plain(coracle_api::Response::text(200, "ok")));
     }
     // The health and version paths are exempt from limits, so never read a body for them.
     let (flow, body) = if is_always_served(&path) {

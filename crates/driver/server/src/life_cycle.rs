@@ -32,6 +32,10 @@ pub trait LifeCycle: std::fmt::Debug + Send + Sync {
         user: &'a UserInfo,
     ) -> BoxFuture<'a, Result<StopReport, Status>>;
 
-    /// Begins to restart a member of this process.
-    fn start_member(&self, member: &MemberRecord) -> Result<(), Status>;
+    /// Restarts a member of this process, and waits until it runs. If that member is still
+    /// stopping, its stop finishes first.
+    fn start_member<'a>(&'a self, member: &'a MemberRecord) -> BoxFuture<'a, Result<(), Status>>;
+
+    /// Returns whether this member or its process has begun to stop, which cannot be undone.
+    fn is_stopping(&self) -> bool;
 }

@@ -29,6 +29,7 @@ pub(super) fn register(
 ) -> Result<ServerLock> {
     let options = StartOptions {
         listen: Some(listen),
+        requested_listen: up.listen,
         name: cli::last_name(data_dir)?.or_else(|| up.name.clone()),
         fake_nodes: up.fake_nodes,
         pod_range: up.network.pod_range,

@@ -63,7 +63,8 @@ impl<'a> PeerStop<'a> {
             }
             prepared => {
                 let report = prepared.map_err(failed)?;
-                self.end(peer.id).await.map_err(failed)?;
+                self.tell_to_end(peer.id).await;
+                self.until_ended(peer.id).await.map_err(failed)?;
                 Ok(report)
             }
         }
@@ -71,6 +72,7 @@ impl<'a> PeerStop<'a> {
 
     /// Stops all other members, and prepares this one. Returns the problems of all of them.
     pub(super) async fn stop_all(&self, preparation: Preparation) -> Vec<String> {
+        let mut leading = Some(self.own.lead().await);
         let api = &self.own.api;
         let members = api.member_records();
         let stop = ClusterStop::new(self.network.me, members, &api.replica().local_view());
@@ -98,7 +100,10 @@ impl<'a> PeerStop<'a> {
                     join(self.own.stop_remaining_pods(), others).await;
                 }
                 Round::End(peers) => {
-                    let outcomes = join_all(peers.iter().map(|it| self.end(it.id))).await;
+                    join_all(peers.iter().map(|it| self.tell_to_end(it.id))).await;
+                    // Two members that both stop the cluster must not wait for each other's end.
+                    drop(leading.take());
+                    let outcomes = join_all(peers.iter().map(|it| self.until_ended(it.id))).await;
                     for (peer, outcome) in peers.iter().zip(outcomes) {
                         if let Err(error) = outcome {
                             stop.lock().report_running(peer, &error);
@@ -150,11 +155,15 @@ impl<'a> PeerStop<'a> {
         stop.lock().report_needed(member, needed);
     }
 
-    /// Stops a prepared member, and waits until it no longer responds.
-    async fn end(&self, peer: MemberId) -> Result<(), PeerError> {
+    /// Tells a prepared member to exit.
+    async fn tell_to_end(&self, peer: MemberId) {
+        // The member may exit before it has responded.
+        let _ = timeout(EXIT_WAIT, self.call(peer, Shutdown)).await;
+    }
+
+    /// Waits until a member no longer responds.
+    async fn until_ended(&self, peer: MemberId) -> Result<(), PeerError> {
         let ending = async {
-            // The member may exit before it has responded.
-            let _ = self.call(peer, Shutdown).await;
             while self.responds(peer).await {
                 sleep(EXIT_POLL).await;
             }

@@ -8,6 +8,7 @@ use coracle_engine::MemberRecord;
 use coracle_engine::membership::life_cycle::{
     LastMember, StopRequest, StoppingProcess, check_is_not_last,
 };
+use coracle_member_handle::ClusterResult;
 use coracle_member_handle::supervisor::Supervisor;
 use coracle_os::task::spawn;
 use coracle_raft::MemberId;
@@ -16,6 +17,7 @@ use coracle_server::life_cycle::LifeCycle;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::peers::{PeerStop, hold_own_services};
 use super::steps::{Stopper, messages};
@@ -28,8 +30,8 @@ pub(crate) type StopOutcome = Result<Vec<String>, LastMember>;
 pub(crate) enum MemberCommand {
     /// Stop a member. The channel gets the outcome before the member ends.
     Stop(MemberId, oneshot::Sender<StopOutcome>),
-    /// Restart a stopped member.
-    Start(MemberId),
+    /// Restart a member unless it runs. The channel gets the outcome.
+    Start(MemberId, oneshot::Sender<ClusterResult<()>>),
 }
 
 /// One member's side of the routes that stop and start members.
@@ -38,6 +40,8 @@ pub(crate) struct Requests {
     pub(crate) stopper: Arc<Stopper>,
     pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) process: StoppingProcess,
+    /// Tells all members of the process that it has begun to stop.
+    pub(crate) process_stopping: CancellationToken,
     /// The queue of commands to the embedding program.
     pub(crate) orders: mpsc::Sender<MemberCommand>,
 }
@@ -80,14 +84,20 @@ impl LifeCycle for Requests {
         })
     }
 
-    fn start_member(&self, member: &MemberRecord) -> Result<(), Status> {
-        if self.stopper.api.peers().network().is_some() {
-            return Err(Status::bad_request(format!(
-                "member {} runs on another machine; run `coracle up` on {}",
-                member.id.0, member.name
-            )));
-        }
-        self.send_order(MemberCommand::Start(member.id))
+    fn start_member<'a>(&'a self, member: &'a MemberRecord) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            if self.stopper.api.peers().network().is_some() {
+                return Err(Status::bad_request(format!(
+                    "member {} runs on another machine; run `coracle up` on {}",
+                    member.id.0, member.name
+                )));
+            }
+            self.start_in_this_process(member.id).await
+        })
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stopper.is_stopping()
     }
 }
 
@@ -98,6 +108,7 @@ impl Requests {
         request: StopRequest,
         user: &UserInfo,
     ) -> Result<StopReport, Status> {
+        self.process_stopping.cancel();
         let (reply, report) = oneshot::channel();
         let this = self.clone();
         let user = user.clone();
@@ -131,6 +142,7 @@ impl Requests {
     }
 
     fn stop_in_background(&self) {
+        self.process_stopping.cancel();
         let this = self.clone();
         spawn(async move {
             this.stopper.prepare(this.process.preparation()).await;
@@ -140,6 +152,7 @@ impl Requests {
 
     /// Stops a prepared process. Its host notices that, and calls `MemberSet::shutdown`.
     async fn end_process(&self) {
+        self.stopper.until_not_leading().await;
         self.stopper.stop_remaining_pods().await;
         self.supervisor.stop_process();
     }
@@ -160,6 +173,24 @@ impl Requests {
             }),
             _ => Err(Status::bad_request(
                 "the host process has not stopped the member",
+            )),
+        }
+    }
+
+    /// Asks the embedding program to start one of its members, and waits until that runs.
+    async fn start_in_this_process(&self, member: MemberId) -> Result<(), Status> {
+        // The command's turn would come after this member's end, so it could not respond.
+        if self.is_stopping() {
+            return Err(Status::bad_request(
+                "the member that has received this request is stopping; try again when it has stopped",
+            ));
+        }
+        let (reply, outcome) = oneshot::channel();
+        self.send_order(MemberCommand::Start(member, reply))?;
+        match timeout(STOP_TIME_MAX, outcome).await {
+            Ok(Ok(outcome)) => outcome.map_err(|error| Status::bad_request(error.to_string())),
+            _ => Err(Status::bad_request(
+                "the host process has not started the member",
             )),
         }
     }

@@ -14,7 +14,8 @@ use coracle_routes::types::StopReport;
 use coracle_server::api_server::ApiServer;
 use futures_util::future::{BoxFuture, select_all};
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, RwLock, RwLockReadGuard};
+use tokio_util::sync::CancellationToken;
 
 /// How often a stopping member looks whether its pods have moved.
 const HANDOVER_POLL: Duration = Duration::from_millis(20);
@@ -23,6 +24,10 @@ const HANDOVER_POLL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct Stopper {
     pub(super) api: Arc<ApiServer>,
+    /// Cancelled when this member or its whole process begins to stop.
+    stopping: CancellationToken,
+    /// Held for reading while this member stops the cluster.
+    leading: RwLock<()>,
     /// Set once the member is ready to stop.
     unsaved: OnceCell<Vec<Unsaved>>,
     /// What the handover has to tell the user, apart from unsaved data.
@@ -30,12 +35,29 @@ pub(crate) struct Stopper {
 }
 
 impl Stopper {
-    pub(crate) fn new(api: Arc<ApiServer>) -> Self {
+    pub(crate) fn new(api: Arc<ApiServer>, process_stopping: &CancellationToken) -> Self {
         Self {
             api,
+            stopping: process_stopping.child_token(),
+            leading: RwLock::default(),
             unsaved: OnceCell::new(),
             report: Mutex::default(),
         }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.is_cancelled()
+    }
+
+    /// Keeps this member running while it stops the others, until the guard is dropped.
+    pub(super) async fn lead(&self) -> RwLockReadGuard<'_, ()> {
+        self.leading.read().await
+    }
+
+    /// Waits until no other member depends on this one to be told its next round. If this one ended
+    /// earlier, they would keep running without their pods.
+    pub(super) async fn until_not_leading(&self) {
+        drop(self.leading.write().await);
     }
 
     /// Runs a preparation, and returns what it could not save.
@@ -43,6 +65,7 @@ impl Stopper {
     /// Several requests and signals may ask for one stop. All get the outcome of the first, because
     /// a repetition would find nothing left to lose.
     pub(super) fn prepare(&self, preparation: Preparation) -> BoxFuture<'_, Vec<Unsaved>> {
+        self.stopping.cancel();
         // This one concerns the pods of all members, so an earlier handover does not replace it.
         if preparation == Preparation::SaveDataOutsideCluster {
             return self.run(preparation);

@@ -173,9 +173,12 @@ pub(super) async fn stop_member(
     server.life_cycle.stop_member(&member, user).await
 }
 
-pub(super) fn start_member(server: &HttpServer, named: MemberParameters) -> Result<(), Status> {
+pub(super) async fn start_member(
+    server: &HttpServer,
+    named: MemberParameters,
+) -> Result<(), Status> {
     let member = named_member(&server.replica.view(), named)?;
-    server.life_cycle.start_member(&member)
+    server.life_cycle.start_member(&member).await
 }
 
 /// Removes a member, and waits for the deletion of its node and its pods.

@@ -346,7 +346,7 @@ impl<'a> Incoming<'a> {
             RouteId::PromoteMember => self.promote_member().await?,
             RouteId::RemoveMember => self.remove_member().await?,
             RouteId::StopMember => self.stop_member().await?,
-            RouteId::StartMember => self.start_member()?,
+            RouteId::StartMember => self.start_member().await?,
             RouteId::Shutdown => self.shutdown(),
             RouteId::GetStopRisks => self.get_stop_risks().await?,
             RouteId::PrepareShutdown => self.prepare_shutdown().await?,

@@ -52,8 +52,8 @@ impl Incoming<'_> {
         Ok(reply(StopMember, &report))
     }
 
-    pub(super) fn start_member(&self) -> Outcome {
-        admin::start_member(self.server, self.parameters(StartMember))?;
+    pub(super) async fn start_member(&self) -> Outcome {
+        admin::start_member(self.server, self.parameters(StartMember)).await?;
         Ok(reply(StartMember, &Empty {}))
     }
 
