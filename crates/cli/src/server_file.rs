@@ -120,9 +120,11 @@ fn contents(data_dir: &Path) -> Option<ServerFile> {
     serde_json::from_slice(&fs::read(path(data_dir)).ok()?).ok()
 }
 
-/// Returns the `--listen` of the last process that served a data directory.
-pub(crate) fn last_requested_listen(data_dir: &Path) -> Option<SocketAddr> {
-    contents(data_dir)?.options.requested_listen
+/// Returns the options of the last process that served a data directory.
+pub(crate) fn last_options(data_dir: &Path) -> StartOptions {
+    contents(data_dir)
+        .map(|file| file.options)
+        .unwrap_or_default()
 }
 
 /// Like [`running`], but waits for the end of a member that is stopping. Such a member still
@@ -134,7 +136,9 @@ pub(crate) async fn staying(data_dir: &Path) -> Result<Option<(Entry, Connection
         match connection.is_stopping().await {
             Some(false) => return Ok(Some((entry, connection))),
             Some(true) if !std::mem::replace(&mut is_reported, true) => {
-                note("The member is stopping. It starts again once it has stopped.");
+                note(
+                    "Waiting for a member that is stopping. If its stop was interrupted, `coracle down` finishes it.",
+                );
             }
             _ => {}
         }

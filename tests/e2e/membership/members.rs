@@ -9,7 +9,7 @@ tests! {
     up_and_down_find_a_process_whose_first_member_is_stopped: [],
     the_last_running_member_of_a_process_cannot_be_stopped: [],
     the_last_two_members_of_a_process_cannot_be_stopped_at_once: [],
-    a_process_with_several_members_restarts_on_its_address: [],
+    a_process_with_several_members_restarts_with_its_address_and_name: [],
 }
 
 fn any_member_answers_and_any_of_them_may_lead() {
@@ -166,15 +166,19 @@ fn the_last_two_members_of_a_process_cannot_be_stopped_at_once() {
     assert!(cluster.wait_for_exit().success());
 }
 
-fn a_process_with_several_members_restarts_on_its_address() {
+fn a_process_with_several_members_restarts_with_its_address_and_name() {
     let mut cluster = Cluster::not_started();
     let address = format!("{}:9443", cluster.ip());
-    cluster.start(&["--members", "3", "--listen", &address]);
+    cluster.start(&["--members", "3", "--listen", &address, "--name", "m"]);
     // The second restart must not depend on the first command line either.
     for _ in 0..2 {
         cluster.kill();
         cluster.start(&[]);
         assert_eq!(servers(&cluster)[0], address);
+        assert_eq!(
+            cluster.fields("nodes", "/metadata/name"),
+            ["m-1", "m-2", "m-3"]
+        );
     }
 }
 

@@ -124,7 +124,7 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         check_stopped_member(&up, directory)?;
     }
     let up = match &data_dir {
-        Some(directory) => with_last_listen(member_options::restore(up, directory)?, directory)?,
+        Some(directory) => with_last_identity(member_options::restore(up, directory)?, directory)?,
         None => up,
     };
     if !up.background.is_service() {
@@ -176,11 +176,13 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
     }
 }
 
-/// Repeats the last `--listen` of a process with several members. Only a member that has a process
-/// to itself has its address in its state.
-fn with_last_listen(mut up: Up, data_dir: &Path) -> Result<Up> {
-    if up.listen.is_none() && cli::last_address(data_dir)?.is_none() {
-        up.listen = server_file::last_requested_listen(data_dir);
+/// Repeats the last `--listen` and `--name` of a process with several members. Only a member that
+/// has a process to itself has them in its state.
+fn with_last_identity(mut up: Up, data_dir: &Path) -> Result<Up> {
+    if cli::last_name(data_dir)?.is_none() {
+        let last = server_file::last_options(data_dir);
+        up.listen = up.listen.or(last.requested_listen);
+        up.name = up.name.or(last.name);
     }
     Ok(up)
 }

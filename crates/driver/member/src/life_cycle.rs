@@ -397,9 +397,8 @@ impl MemberSet {
             can_hand_over: self.process.is_single() && responds,
         };
         let stopper = self.stops.stopper_of(id);
-        stopper.until_not_leading().await;
         let unsaved = stopper.prepare(process.preparation()).await;
-        stopper.stop_remaining_pods().await;
+        stopper.finish().await;
         unsaved
     }
 

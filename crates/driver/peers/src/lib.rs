@@ -93,6 +93,9 @@ pub struct MemberReport {
     /// The members that it reaches without a relay. `None` if all members are in one process.
     #[serde(default)]
     pub neighbors: Option<Vec<MemberId>>,
+    /// Whether a member on another machine has begun to stop.
+    #[serde(default)]
+    pub is_stopping: bool,
 }
 
 impl Peers {
@@ -207,6 +210,7 @@ impl Peers {
             wall: None,
             lan: None,
             neighbors: self.network.get().map(|network| network.neighbors()),
+            is_stopping: false,
         })
     }
 

@@ -42,6 +42,19 @@ struct Probed {
     member: Member,
     lan: Option<LanReport>,
     neighbors: Option<Vec<MemberId>>,
+    is_stopping: bool,
+}
+
+impl Probed {
+    /// The pods that a stopping member has ended keep their status, so nothing else shows this.
+    fn stop_warning(&self) -> Option<String> {
+        let name = &self.member.name;
+        self.is_stopping.then(|| {
+            format!(
+                "Member {name} is stopping, so its pods may have exited. If its stop was interrupted, run `coracle down` there."
+            )
+        })
+    }
 }
 
 impl ApiServer {
@@ -162,6 +175,11 @@ impl HttpServer {
                 report.as_ref().and_then(|report| report.lan)
             };
             let neighbors = report.as_ref().and_then(|report| report.neighbors.clone());
+            let is_stopping = if member.id == own {
+                self.life_cycle.is_stopping()
+            } else {
+                report.as_ref().is_some_and(|report| report.is_stopping)
+            };
             let mut member = member;
             match report {
                 Some(MemberReport { version, wall, .. }) => {
@@ -181,6 +199,7 @@ impl HttpServer {
                 member,
                 lan,
                 neighbors,
+                is_stopping,
             }
         });
         let probed = futures_util::future::join_all(probes).await;
@@ -194,9 +213,11 @@ impl HttpServer {
             }
         }
         let reports: Vec<_> = probed.iter().map(|probed| probed.lan).collect();
+        let stopping: Vec<_> = probed.iter().filter_map(Probed::stop_warning).collect();
         let items: Vec<_> = probed.into_iter().map(|probed| probed.member).collect();
         let warnings = self.api.lan_warnings(&items, &reports);
         let mut members = Members::with_links(own, items, links);
+        members.warnings.extend(stopping);
         members.warnings.extend(warnings);
         // The summary says that pods keep running, but their clients would lose them.
         if let Some(address) = self.replica.view().settings().shared_address()

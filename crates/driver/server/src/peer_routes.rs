@@ -93,6 +93,7 @@ async fn answer(
                 wall,
                 lan: server.api.lan_report(),
                 neighbors: Some(network.neighbors()),
+                is_stopping: server.life_cycle.is_stopping(),
             }))
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),

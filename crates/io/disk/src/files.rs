@@ -65,6 +65,20 @@ pub(crate) trait File: Read + Write + Seek + Debug + Send {
 /// A guard that holds an exclusive file lock until it is dropped.
 pub(crate) type Lock = Box<dyn Debug + Send + Sync>;
 
+/// A file whose lock ends with this value.
+///
+/// Closing the file would not be enough. A process that another thread is spawning has a copy of
+/// the descriptor until it executes its program, and the lock lasts as long as any copy.
+#[derive(Debug)]
+struct LockedFile(fs::File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        // If this fails, the lock still ends with the last copy.
+        let _ = self.0.unlock();
+    }
+}
+
 /// The real file system.
 #[derive(Debug)]
 pub(crate) struct Machine;
@@ -91,7 +105,7 @@ impl Files for Machine {
         check_not_replaced(path)?;
         let file = private::open(OpenOptions::new().write(true), path)?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(file))),
+            Ok(()) => Ok(Some(Box::new(LockedFile(file)))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -215,5 +229,23 @@ pub(crate) fn directory_of(path: &Path) -> &Path {
     match path.parent() {
         Some(directory) if !directory.as_os_str().is_empty() => directory,
         _ => Path::new("."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_ends_although_a_copy_of_its_descriptor_is_still_open() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lock");
+        let file = fs::File::create(&path).unwrap();
+        file.lock().unwrap();
+        let _inherited = file.try_clone().unwrap();
+        let lock = LockedFile(file);
+        assert!(Machine.lock(&path).unwrap().is_none());
+        drop(lock);
+        assert!(Machine.lock(&path).unwrap().is_some());
     }
 }

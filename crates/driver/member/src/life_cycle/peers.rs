@@ -72,7 +72,11 @@ impl<'a> PeerStop<'a> {
 
     /// Stops all other members, and prepares this one. Returns the problems of all of them.
     pub(super) async fn stop_all(&self, preparation: Preparation) -> Vec<String> {
-        let mut leading = Some(self.own.lead().await);
+        let mut leading = self.own.lead().await;
+        if leading.is_none() {
+            let advice = "this member has just stopped; run `coracle down --all` on another";
+            return vec![advice.into()];
+        }
         let api = &self.own.api;
         let members = api.member_records();
         let stop = ClusterStop::new(self.network.me, members, &api.replica().local_view());

@@ -152,8 +152,7 @@ impl Requests {
 
     /// Stops a prepared process. Its host notices that, and calls `MemberSet::shutdown`.
     async fn end_process(&self) {
-        self.stopper.until_not_leading().await;
-        self.stopper.stop_remaining_pods().await;
+        self.stopper.finish().await;
         self.supervisor.stop_process();
     }
 
@@ -179,12 +178,6 @@ impl Requests {
 
     /// Asks the embedding program to start one of its members, and waits until that runs.
     async fn start_in_this_process(&self, member: MemberId) -> Result<(), Status> {
-        // The command's turn would come after this member's end, so it could not respond.
-        if self.is_stopping() {
-            return Err(Status::bad_request(
-                "the member that has received this request is stopping; try again when it has stopped",
-            ));
-        }
         let (reply, outcome) = oneshot::channel();
         self.send_order(MemberCommand::Start(member, reply))?;
         match timeout(STOP_TIME_MAX, outcome).await {
@@ -196,6 +189,12 @@ impl Requests {
     }
 
     fn send_order(&self, order: MemberCommand) -> Result<(), Status> {
+        // The command's turn would come after this member's end, so it could not respond.
+        if self.is_stopping() {
+            return Err(Status::bad_request(
+                "the member that has received this request is stopping; try again when it has stopped",
+            ));
+        }
         self.orders
             .try_send(order)
             .map_err(|_| Status::bad_request("the host process does not stop or start its members"))

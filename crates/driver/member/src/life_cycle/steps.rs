@@ -26,8 +26,8 @@ pub(crate) struct Stopper {
     pub(super) api: Arc<ApiServer>,
     /// Cancelled when this member or its whole process begins to stop.
     stopping: CancellationToken,
-    /// Held for reading while this member stops the cluster.
-    leading: RwLock<()>,
+    /// Whether this member can still stop the cluster. It is held for reading while it does.
+    can_lead: RwLock<bool>,
     /// Set once the member is ready to stop.
     unsaved: OnceCell<Vec<Unsaved>>,
     /// What the handover has to tell the user, apart from unsaved data.
@@ -39,7 +39,7 @@ impl Stopper {
         Self {
             api,
             stopping: process_stopping.child_token(),
-            leading: RwLock::default(),
+            can_lead: RwLock::new(true),
             unsaved: OnceCell::new(),
             report: Mutex::default(),
         }
@@ -49,15 +49,20 @@ impl Stopper {
         self.stopping.is_cancelled()
     }
 
-    /// Keeps this member running while it stops the others, until the guard is dropped.
-    pub(super) async fn lead(&self) -> RwLockReadGuard<'_, ()> {
-        self.leading.read().await
+    /// Keeps this member running while it stops the others, until the guard is dropped. Returns
+    /// `None` if it is about to end.
+    pub(super) async fn lead(&self) -> Option<RwLockReadGuard<'_, bool>> {
+        Some(self.can_lead.read().await).filter(|can_lead| **can_lead)
     }
 
-    /// Waits until no other member depends on this one to be told its next round. If this one ended
-    /// earlier, they would keep running without their pods.
-    pub(super) async fn until_not_leading(&self) {
-        drop(self.leading.write().await);
+    /// Takes the last step before the process ends, which is to terminate its remaining pods.
+    ///
+    /// A stop of the cluster that this member leads finishes first, even one that begins while those
+    /// pods exit. Otherwise the other members would keep running without their pods.
+    pub(super) async fn finish(&self) {
+        drop(self.can_lead.write().await);
+        self.stop_remaining_pods().await;
+        *self.can_lead.write().await = false;
     }
 
     /// Runs a preparation, and returns what it could not save.
