@@ -368,15 +368,21 @@ def refused_null_in_default(difference):
     return is_write and all(map(is_known, causes(difference.real)))
 
 
-def enum_with_null_in_default(difference):
+def constraint_with_null_in_default(difference):
     def is_known(cause):
         filled = defaulted(difference.spec, with_defaults_for_nulls(difference.spec, difference.sent))
         way = list(way_to(cause, difference.spec, {"spec": difference.sent}, {"spec": filled}, difference.real))
-        if not way or cause.get("reason") != "FieldValueNotSupported":
+        if not way:
             return False
         node, sent, default, real = way[-1]
-        allowed = node.get("enum", [])
-        return sent in (ABSENT, None) and default in allowed and real not in allowed
+        if sent not in (ABSENT, None):
+            return False
+        if cause.get("reason") == "FieldValueNotSupported":
+            allowed = node.get("enum", [])
+            return default in allowed and real not in allowed
+        is_too_small = re.search(r"should have at least \d+ properties", cause["message"])
+        are_maps = isinstance(default, dict) and isinstance(real, dict)
+        return bool(is_too_small) and are_maps and len(real) < node["minProperties"] <= len(default)
 
     is_write = re.match(r"(create|update|merge|apply): Kubernetes 20., Coracle 422", difference.title)
     return is_write and all(map(is_known, causes(difference.ours)))
@@ -465,7 +471,7 @@ RARE = {
     applied_null: "an applied null removes a nullable object with an unowned field in 1.34; Coracle keeps null",
     null_in_default: "both drop a null in a map's default, but 1.34 records a manager for it",
     refused_null_in_default: "1.34 refuses a null inside a default that has replaced the client's null; Coracle drops it",
-    enum_with_null_in_default: "both drop a null in a default, but 1.34 checks `enum` before that, and Coracle afterward",
+    constraint_with_null_in_default: "both drop a null in a default, but 1.34 checks `enum` and `minProperties` before that, and Coracle afterward",
     unchanged_set_of_numbers: "in the rules of 1.34, a set of numbers that has a whole number does not equal itself",
     default_set_of_numbers: "1.34 compares a default with itself, so it refuses a CRD with such a set as the default of an immutable field",
     changed_immutable_object: "Coracle compares objects in rules more strictly",
