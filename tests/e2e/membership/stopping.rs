@@ -110,7 +110,10 @@ fn a_stopping_member_accepts_no_stop_of_another() {
         arguments: &["--members", "3"],
         ..Options::default()
     });
-    start_slow_pod(&cluster, &machines::row(&cluster, 1)[1], 8);
+    // The second stop would outlast the member that has to report its outcome.
+    for id in [1, 2] {
+        start_slow_pod(&cluster, &machines::row(&cluster, id)[1], 8);
+    }
     let mut first = begin(&cluster, &["members", "stop", "1", "--yes"]);
     until_pod_is_stopping(&cluster);
     let second = cluster.coracle(&["members", "stop", "2", "--yes"]);
