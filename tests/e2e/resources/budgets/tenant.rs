@@ -27,6 +27,18 @@ pub(super) fn budgets(member: &Cluster) -> Vec<BudgetUsage> {
     machine.expect("an administrator sees it").budgets
 }
 
+/// Returns a budget's use without the log of the shop's database, which grows with each visit until
+/// its next checkpoint.
+fn lasting_use(budget: &BudgetUsage) -> u64 {
+    if budget.resource != "volume logs" {
+        return budget.used;
+    }
+    let holders = budget.holders.iter();
+    let of_shop = holders.filter(|holder| holder.owner.starts_with("claim shop/"));
+    let amount: u64 = of_shop.map(|holder| holder.amount).sum();
+    budget.used.saturating_sub(amount)
+}
+
 /// Waits until no budget is used more than before, or has become smaller.
 #[track_caller]
 pub(super) fn until_returned(before: &[BudgetUsage], look: impl Fn() -> Vec<BudgetUsage>) {
@@ -35,7 +47,7 @@ pub(super) fn until_returned(before: &[BudgetUsage], look: impl Fn() -> Vec<Budg
         let allowed = if budget.in_bytes { SHOP_BYTES_MAX } else { 0 };
         let has_shrunk =
             before.is_some_and(|before| budget.limit + MEMBER_BYTES_MAX < before.limit);
-        !has_shrunk && budget.used <= before.map_or(0, |before| before.used) + allowed
+        !has_shrunk && lasting_use(budget) <= before.map_or(0, lasting_use) + allowed
     };
     eventually_within(TIMEOUT, "every budget is where it began", || {
         let mut budgets = look();
