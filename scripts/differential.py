@@ -41,6 +41,7 @@ KNOWN = {
     r'^CRD: Kubernetes 201.*"type": "object", [^{}]*"format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
     r"Kubernetes 422, Coracle 20.*Kubernetes: [^\n]*\d\dt\d\d[^\n]*cannot parse": "Kubernetes stores a date-time in lower case, and then its rules cannot read it",
     r'other owners.*"items": \{"type": "array"[^\n]*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with some sets of lists",
+    r"^apply: Kubernetes 500, Coracle 200.*Kubernetes: [^\n]*associative list with lists as elements": "Kubernetes refuses to apply to an object with some sets of lists",
 }
 
 CRDS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
@@ -310,6 +311,20 @@ def emptied_map_that_needs_fields(difference):
     return difference.title.startswith("apply: Kubernetes 200, Coracle 422") and all(map(is_known, causes(difference.ours)))
 
 
+def managers_of_emptied_list(difference):
+    def is_known(path):
+        node, before, ours = {"properties": {"spec": difference.spec}}, difference.before, difference.ours
+        for step in path[1:]:  # after the manager
+            key = step.removeprefix("f:")
+            node, before, ours = child(node, key), below(before, key), below(ours, key)
+        return isinstance(before, list) and had_content(node, before) and ours == node.get("default", ABSENT)
+
+    if difference.title != "apply: other owners" or not difference.before:
+        return False
+    real, ours = (owned(stored(answer)["owners"]) for answer in (difference.real, difference.ours))
+    return ours < real and all(map(is_known, real - ours))
+
+
 def applied_null(difference):
     def has_only_null(value):
         """Kubernetes also removes the parents that the object's removal leaves empty."""
@@ -468,6 +483,7 @@ RARE = {
     emptied_map: "an apply that empties a map or a list leaves its default or nothing in 1.34, but not in 1.36.0",
     emptied_map_with_invalid_default: "1.34 gives an emptied map its default, and then refuses the apply if that default is invalid",
     emptied_map_that_needs_fields: "Coracle refuses an apply that empties a map with `required` or `minProperties`; 1.34 defaults or drops the map",
+    managers_of_emptied_list: "if an emptied list gets its default, its other managers keep it in 1.34, and lose it in Coracle",
     applied_null: "an applied null removes a nullable object with an unowned field in 1.34; Coracle keeps null",
     null_in_default: "both drop a null in a map's default, but 1.34 records a manager for it",
     refused_null_in_default: "1.34 refuses a null inside a default that has replaced the client's null; Coracle drops it",
