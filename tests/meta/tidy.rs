@@ -289,6 +289,10 @@ fn the_acceptance_suite_names_durations_only_under_virtual_time() {
 
 /// The files outside the `disk` crate that sync or rename files themselves, each with its reason.
 const OWN_WRITES: &[(&str, &str)] = &[
+    (
+        "crates/cli/src/server_file.rs",
+        "overwrites a lock file in place, which works on a full disk",
+    ),
     ("crates/driver/server/src/audit.rs", "rotates a log"),
     (
         "crates/driver/node-driver/src/volumes.rs",
