@@ -3,7 +3,7 @@
 //!
 //! Each operation can be repeated if a crash interrupts it.
 
-use std::io::ErrorKind::NotFound;
+use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -255,21 +255,32 @@ fn is_data_directory(files: &dyn Files, directory: &Path) -> Result<bool, Error>
 
 /// Removes Coracle's files, and then the directory if that leaves it empty. The marker file and the
 /// pointer to the key file are removed last, so an interrupted removal can be repeated.
-fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Result<(), Error> {
+fn remove_all(files: &dyn Files, directory: &Path, mut locks: Vec<LogLock>) -> Result<(), Error> {
     let names = files
         .list(directory)
         .map_err(|source| Error::file("read", directory, source))?;
     let last = [POINTER, MARK];
+    let mut not_empty = Vec::new();
     for name in names.iter().map(String::as_str) {
         if is_own(name) && !last.contains(&name) {
-            remove(files, &directory.join(name))?;
+            let path = directory.join(name);
+            match files.remove(&path) {
+                Err(error) if error.kind() == DirectoryNotEmpty => not_empty.push(path),
+                removed => check_removed(&path, removed)?,
+            }
         }
+    }
+    // On Windows, a removed file may stay in its directory while it is open, as a member's lock is.
+    if !not_empty.is_empty() {
+        locks.clear();
+    }
+    for path in not_empty {
+        remove(files, &path)?;
     }
     for name in last {
         sync(files, directory)?;
         remove(files, &directory.join(name))?;
     }
-    // On Windows, a removed file may stay in its directory while it is open.
     drop(locks);
     // This fails if the directory has other files, or is a mount point or a link.
     let _ = files.remove_empty(directory);
@@ -277,7 +288,11 @@ fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Resul
 }
 
 fn remove(files: &dyn Files, path: &Path) -> Result<(), Error> {
-    match files.remove(path) {
+    check_removed(path, files.remove(path))
+}
+
+fn check_removed(path: &Path, outcome: std::io::Result<()>) -> Result<(), Error> {
+    match outcome {
         Err(error) if error.kind() != NotFound => Err(Error::file("delete", path, error)),
         _ => Ok(()),
     }
