@@ -41,6 +41,8 @@ KNOWN = {
     r'^CRD: Kubernetes 201.*"type": "object", [^{}]*"format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
     r"Kubernetes 422, Coracle 20.*Kubernetes: [^\n]*\d\dt\d\d[^\n]*cannot parse": "Kubernetes stores a date-time in lower case, and then its rules cannot read it",
     r'other owners.*"items": \{"type": "array"[^\n]*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with some sets of lists",
+    r'other owners.*preserve-unknown-fields": true, "additionalProperties": \{"type": "array", "items": \{"type": "object"[^\n]*"set".*Kubernetes: [^\n]*"owners": \{\}':
+        "Kubernetes drops all managers of an object with sets of maps in a map that preserves unknown fields",
     r"^apply: Kubernetes 500, Coracle 200.*Kubernetes: [^\n]*associative list with lists as elements": "Kubernetes refuses to apply to an object with some sets of lists",
 }
 
@@ -423,6 +425,21 @@ def unchanged_set_of_numbers(difference):
     return values and all(is_known(*value) for value in values)
 
 
+def immutable_default_with_null(difference):
+    def is_known(cause):
+        way = list(way_to(cause, difference.spec, {"spec": difference.sent}))
+        return any(sent is ABSENT and has_null_field(node.get("default")) for node, sent in way)
+
+    values = immutable_values(difference, difference.real, difference.ours)
+    return values and all(old == new for _node, old, new in values) and all(map(is_known, causes(difference.real)))
+
+
+def has_null_field(value):
+    if isinstance(value, dict):
+        return None in value.values() or any(map(has_null_field, value.values()))
+    return isinstance(value, list) and any(map(has_null_field, value))
+
+
 def changed_immutable_object(difference):
     def is_known(_node, old, new):
         return isinstance(old, dict) and isinstance(new, dict) and old.keys() != new.keys()
@@ -490,6 +507,7 @@ RARE = {
     constraint_with_null_in_default: "both drop a null in a default, but 1.34 checks `enum` and `minProperties` before that, and Coracle afterward",
     unchanged_set_of_numbers: "in the rules of 1.34, a set of numbers that has a whole number does not equal itself",
     default_set_of_numbers: "1.34 compares a default with itself, so it refuses a CRD with such a set as the default of an immutable field",
+    immutable_default_with_null: "both drop a null in a default, but 1.34 checks `self == oldSelf` before that, so an unchanged default fails",
     changed_immutable_object: "Coracle compares objects in rules more strictly",
     default_in_items: "Kubernetes checks a default in the `items` of an object, which no value can get",
     old_self_in_items: "Kubernetes refuses `oldSelf` in the `items` of an object, where no rule can run",
