@@ -458,8 +458,8 @@ impl Connection {
     pub(crate) async fn is_stopping(&self) -> Option<bool> {
         let request = self.send(Method::GET, "/readyz/shutdown", None, Vec::new());
         match tokio::time::timeout(Duration::from_secs(2), request).await {
-            Ok(Ok((200, _))) => Some(false),
-            Ok(Ok((500, _))) => Some(true),
+            // A failed check has this code. Any other response is no reason to wait for a stop.
+            Ok(Ok((code, _))) => Some(code == 500),
             _ => None,
         }
     }
