@@ -9,6 +9,7 @@ mod predecessor;
 mod report;
 mod resize;
 mod restart_all;
+mod restore;
 mod setup;
 mod shutdown;
 pub(crate) mod tokens;
@@ -23,18 +24,18 @@ use coracle_api::events::EventType;
 use coracle_api::storage::data::Source;
 use coracle_api::typed::{Pod, seconds};
 use coracle_api::{Object, ObjectKey};
-use coracle_base::{Collect as _, Instant, Timestamp};
+use coracle_base::{Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, Overload, ProbeId,
     ProbeResult, PullId, RuntimeKind, StorageUsage,
 };
 
 use crate::admission::Rejection;
-use crate::container::{Container, Step as ContainerStep, StopReason, from_status};
+use crate::container::{Container, Step as ContainerStep, StopReason};
 use crate::context::Context;
 use crate::eviction::storage;
 use crate::spec::pod_spec::{PodView, Role, value_of};
-use crate::{CheckpointError, ContainerCheckpoint, PodCheckpoint, reasons, volume};
+use crate::{CheckpointError, PodCheckpoint, reasons, volume};
 
 use report::Report;
 use resize::Resize;
@@ -230,90 +231,6 @@ impl PodWorker {
     /// Returns whether the pod counts against the node's resources.
     pub(crate) fn counts(&self) -> bool {
         !self.gone && self.step != Step::Terminated
-    }
-
-    /// Rebuilds the state of a pod that may have run under an earlier agent, from its checkpoint,
-    /// its status in the API and the containers that the runtime still has.
-    fn restore(
-        &mut self,
-        saved: Option<PodCheckpoint>,
-        existing: &BTreeMap<ContainerId, ExistingContainer>,
-        context: &mut Context<'_>,
-    ) {
-        let pod = Arc::clone(&self.pod);
-        let status = pod.status();
-        let reported = status.pod_ip().parse().ok();
-        if let Some(saved) = &saved {
-            self.tokens = Tokens::restore(saved.tokens.clone(), context.now);
-        }
-        let of_existing = existing
-            .values()
-            .find(|existing| existing.id.pod == pod.uid)
-            .map(|existing| existing.runtime);
-        let saved_runtime = saved.as_ref().and_then(|saved| saved.runtime);
-        if let Some(runtime) = of_existing
-            .or(saved_runtime)
-            .or_else(|| setup::runtime_of(status, &context.shared.config))
-        {
-            self.set_runtime(runtime, false);
-        }
-        let address: Option<IpAddr> = saved.as_ref().and_then(|saved| saved.address).or(reported);
-        if let Some(address) = address.filter(|address| context.shared.addresses.claim(*address)) {
-            self.take_address(address, context);
-        }
-        let mut saved: BTreeMap<String, _> = saved
-            .into_iter()
-            .flat_map(|saved| saved.containers)
-            .map(|saved| (saved.name.clone(), saved))
-            .collect_map();
-        for container in &mut self.containers {
-            let found = existing
-                .values()
-                .filter(|existing| {
-                    existing.id.pod == pod.uid && existing.id.container == container.spec.name
-                })
-                .max_by_key(|existing| existing.id.instance);
-            // The checkpoint may be slightly older than the API server's or the runtime's state.
-            let known = [
-                saved.remove(&container.spec.name),
-                from_status(status, &container.spec.name, &context.shared.config),
-            ];
-            let newest = known
-                .into_iter()
-                .flatten()
-                .reduce(ContainerCheckpoint::newer);
-            // The container may have started before any checkpoint or status recorded it.
-            let newest = newest.or_else(|| found.map(ContainerCheckpoint::found));
-            let Some(mut newest) = newest else { continue };
-            let found = found.filter(|found| Some(found.id.instance) >= newest.instance);
-            // The runtime has a later instance than any record, so the recorded state describes its
-            // predecessor.
-            if let Some(found) = found.filter(|found| Some(found.id.instance) > newest.instance) {
-                newest.instance = Some(found.id.instance);
-                newest.started = false;
-                newest.ready = false;
-                newest.is_interrupted = false;
-                newest.last_termination = newest.terminated.take().or(newest.last_termination);
-            }
-            container.restore(newest, found, &pod, context);
-        }
-        self.restart.has_happened = self.containers.iter().any(Container::was_reset);
-        // Work out how far initialization got. If nothing is running and main containers have yet
-        // to run, the init containers run again.
-        if self.containers.iter().any(Container::is_alive) {
-            self.initialized = self
-                .containers
-                .iter()
-                .any(|c| c.role == Role::Main && c.instance.is_some() && !c.was_reset());
-        } else if self
-            .containers
-            .iter()
-            .any(|c| c.role == Role::Main && c.step != ContainerStep::Terminated)
-        {
-            self.containers.iter_mut().for_each(Container::run_again);
-        } else {
-            self.initialized = true;
-        }
     }
 
     /// Returns an instance that the pod's status shows as running although it has terminated.
