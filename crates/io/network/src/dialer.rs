@@ -10,9 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_api::cluster::fake_node;
 use coracle_api::cluster::settings::FAST_WORKER_GRACE;
-use coracle_api::resources::{NODES, PODS, SERVICES};
+use coracle_api::resources::{PODS, SERVICES};
 use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_outbound::{RESTRICTED, Scheme, is_restricted};
 use coracle_runtime::{ByteStream, Destination, OpenError, OpenErrorKind, Runtime, StreamSpec};
@@ -40,6 +39,7 @@ mod lookups;
 mod names;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 pub(crate) mod neighbors;
+mod objects;
 mod outside;
 #[cfg_attr(
     not(target_os = "linux"),
@@ -67,6 +67,9 @@ pub use lookups::lookup_threads;
 #[cfg(feature = "daemon")]
 pub(crate) use lookups::owner_at;
 use names::Name;
+pub(crate) use objects::pod;
+use objects::{RangeOfNode, namespace_of, node_of};
+pub use objects::{is_fake, is_terminating};
 pub(crate) use outside::{OutsideError, dial_host, dial_outside, outside_host};
 #[cfg(target_os = "linux")]
 pub(crate) use policy::Opening;
@@ -580,18 +583,6 @@ fn no_runtime(view: &View, node: &str) -> OpenError {
     })
 }
 
-/// Whether a node is a fake one, which runs no programs.
-pub fn is_fake(view: &View, node: &str) -> bool {
-    view.object(&ObjectKey::new(NODES, "", node))
-        .is_some_and(|node| fake_node::is_fake(node))
-}
-
-/// Whether a pod is being deleted.
-pub fn is_terminating(view: &View, pod: &Uid) -> bool {
-    view.by_uid(pod)
-        .is_some_and(|pod| pod.metadata().deletion_timestamp.is_some())
-}
-
 /// The result of reaching an endpoint.
 enum Reached<T> {
     /// The `take` callback accepted the endpoint.
@@ -974,48 +965,6 @@ fn resolve_name(view: &View, from: &Uid, name: &str) -> Name {
     }
 }
 
-fn namespace_of(view: &View, pod: &Uid) -> String {
-    view.by_uid(pod)
-        .map(|pod| pod.key().namespace.to_string())
-        .unwrap_or_default()
-}
-
-/// The node that a pod is bound to.
-fn node_of(view: &View, pod: &Uid) -> String {
-    view.by_uid(pod)
-        .map(|pod| pod.attribute("spec.nodeName").to_owned())
-        .unwrap_or_default()
-}
-
-/// The part of a Node that holds its pod CIDR.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct RangeOfNode {
-    spec: RangeSpec,
-}
-
-impl RangeOfNode {
-    /// Reads the Node that a pod is bound to.
-    fn of(view: &View, pod: &Object) -> Option<Arc<Self>> {
-        view.typed(&ObjectKey::new(NODES, "", pod.attribute("spec.nodeName")))
-    }
-
-    /// The last address of the pod CIDR, which no pod has.
-    fn last_address(&self) -> Option<IpAddr> {
-        let (network, prefix) = self.spec.pod_cidr.split_once('/')?;
-        let network: Ipv4Addr = network.parse().ok()?;
-        let host_bits = u32::MAX.checked_shr(prefix.parse().ok()?)?;
-        Some(Ipv4Addr::from_bits(network.to_bits() | host_bits).into())
-    }
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct RangeSpec {
-    #[serde(rename = "podCIDR")]
-    pod_cidr: String,
-}
-
 /// Returns the node and UID of the pod with this address. The address must be in the node's pod
 /// CIDR or among its overflow addresses, because a host-network pod has no address of its own.
 fn pod_with(plane: &DataPlane, view: &View, address: IpAddr) -> Option<(String, Uid)> {
@@ -1029,15 +978,6 @@ fn pod_with(plane: &DataPlane, view: &View, address: IpAddr) -> Option<(String, 
     let pod = view
         .by_attribute(&PODS, "status.podIP", &address.to_string())?
         .find(is_own)?;
-    Some((
-        pod.attribute("spec.nodeName").to_owned(),
-        pod.metadata().uid.clone()?,
-    ))
-}
-
-/// The node and uid of a pod by name.
-pub(crate) fn pod(view: &View, namespace: &str, name: &str) -> Option<(String, Uid)> {
-    let pod = view.object(&ObjectKey::new(PODS, namespace, name))?;
     Some((
         pod.attribute("spec.nodeName").to_owned(),
         pod.metadata().uid.clone()?,
