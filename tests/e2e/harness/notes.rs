@@ -5,8 +5,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
+use super::User;
 use super::guest::notes_program;
-use super::{User, eventually};
+use super::wait::eventually_or_explain;
 
 const IMAGE: &str = "localhost:1/notes:1";
 
@@ -80,14 +81,25 @@ impl Notes {
     /// Waits until the pod serves exactly these words.
     #[track_caller]
     pub(crate) fn until_served(self, cluster: &User, words: &[&str]) {
-        eventually(&format!("{} serves {words:?}", self.0), || {
+        let look = || {
             let response = cluster.read(&self.url(""));
             if response.code == 200 && response.text.lines().eq(words.iter().copied()) {
                 Ok(())
             } else {
                 Err(response)
             }
-        });
+        };
+        let what = format!("{} serves {words:?}", self.0);
+        eventually_or_explain(&what, look, || self.explain(cluster));
+    }
+
+    /// Returns what the cluster says about the pod and its claim.
+    fn explain(self, cluster: &User) -> String {
+        let pod = cluster.coracle(&["why", &format!("pod/{}-0", self.0)]);
+        let claim = cluster.coracle(&["why", &format!("pvc/{}", self.0)]);
+        let volumes = cluster.fields("/api/v1/persistentvolumes", "/metadata/annotations");
+        let events = cluster.events("");
+        [pod.stdout, claim.stdout, volumes.join("\n"), events].join("\n")
     }
 
     pub(crate) fn url(self, path: &str) -> String {

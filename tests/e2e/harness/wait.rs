@@ -22,17 +22,40 @@ pub(crate) fn eventually<T, E: Debug>(what: &str, look: impl FnMut() -> Result<T
 pub(crate) fn eventually_within<T, E: Debug>(
     timeout: Duration,
     what: &str,
-    mut look: impl FnMut() -> Result<T, E>,
+    look: impl FnMut() -> Result<T, E>,
 ) -> T {
+    match poll(timeout, look) {
+        Ok(found) => found,
+        Err(instead) => panic!("timed out waiting until {what}: {instead:#?}"),
+    }
+}
+
+/// Like `eventually`, but a failure also shows what `explain` returns. That suits a condition whose
+/// last `Err` does not show the cause, such as a refused connection.
+#[track_caller]
+pub(crate) fn eventually_or_explain<T, E: Debug>(
+    what: &str,
+    look: impl FnMut() -> Result<T, E>,
+    explain: impl FnOnce() -> String,
+) -> T {
+    match poll(TIMEOUT, look) {
+        Ok(found) => found,
+        Err(instead) => panic!(
+            "timed out waiting until {what}: {instead:#?}\n{}",
+            explain()
+        ),
+    }
+}
+
+/// Returns the first `Ok`, or the last `Err` if the time runs out.
+fn poll<T, E>(timeout: Duration, mut look: impl FnMut() -> Result<T, E>) -> Result<T, E> {
     let deadline = Instant::now() + timeout;
     loop {
         let began = Instant::now();
-        match look() {
-            Ok(found) => return found,
-            Err(instead) if Instant::now() > deadline => {
-                panic!("timed out waiting until {what}: {instead:#?}")
-            }
-            Err(_) => std::thread::sleep(began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)),
+        let result = look();
+        if result.is_ok() || Instant::now() > deadline {
+            return result;
         }
+        std::thread::sleep(began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
