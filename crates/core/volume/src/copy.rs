@@ -18,6 +18,7 @@ mod repair;
 mod replay;
 mod rollback;
 mod state;
+mod stop;
 mod task;
 mod transfer;
 mod waits;

@@ -6,7 +6,7 @@ mod stop;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -75,6 +75,8 @@ pub struct VolumeHost {
     followed: Condvar,
     /// The copies that cannot be opened, by the name of their volume.
     failures: Mutex<BTreeMap<String, Failure>>,
+    /// Whether [`Self::hand_over`] has begun.
+    is_handing_over: AtomicBool,
     /// Whoever opens or deletes files holds a read lock, so that closing the host waits for them.
     is_closed: RwLock<bool>,
     /// The volumes whose copy has a new report or has ended. The controller merges repeated keys as
@@ -100,6 +102,7 @@ impl VolumeHost {
             copies: Mutex::default(),
             followed: Condvar::new(),
             failures: Mutex::default(),
+            is_handing_over: AtomicBool::new(false),
             is_closed: RwLock::new(false),
             wanted,
             wanted_keys: Mutex::new(Some(wanted_keys)),

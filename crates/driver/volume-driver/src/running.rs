@@ -329,24 +329,18 @@ impl RunningCopy {
         self.members().into_iter().any(|member| links.is_up(member))
     }
 
-    /// Returns whether the other nodes no longer wait for this copy, after [`Input::Stop`].
+    /// See [`VolumeCopy::has_handed_over`]. Nobody waits for a copy that has ended.
     pub(crate) fn has_handed_over(&self) -> bool {
         let state = self.state.lock();
-        state.machine.as_ref().is_none_or(|machine| {
-            let has_successor = state.report.roster.voters.len() > 1;
-            let must_resign = has_successor && machine.progress().is_leader;
-            !must_resign && state.published == Some(CopyState::Stopping)
-        })
+        let machine = state.machine.as_ref();
+        machine.is_none_or(|machine| machine.has_handed_over(state.published))
     }
 
-    /// Returns whether this copy still votes beside a primary, which could not go on without it.
+    /// See [`VolumeCopy::is_needed_by_primary`]. A copy that has ended cannot help its primary.
     pub(crate) fn is_needed_by_primary(&self) -> bool {
         let state = self.state.lock();
-        let own = self.name.identity.copy;
-        let primary = state.placement.primary;
-        state.machine.is_some()
-            && primary.is_some_and(|primary| primary != own)
-            && state.report.roster.voters.contains(&own)
+        let machine = state.machine.as_ref();
+        machine.is_some_and(|machine| machine.is_needed_by_primary(state.published))
     }
 
     /// Returns `None` if the copy has ended.

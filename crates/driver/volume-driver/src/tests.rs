@@ -10,6 +10,7 @@ use std::io::Write as _;
 use std::sync::Arc;
 
 use coracle_engine::member_controller::HistoryPoint;
+use coracle_volume::placement::CopyState;
 use coracle_volume::{FileError, InodeId, OpenError, Volumes as _};
 
 use self::support::{A, B, C, Cluster, VOLUME, append, create, pattern, read};
@@ -39,6 +40,22 @@ fn a_writer_that_was_cut_off_has_no_write_acknowledged() {
     assert_eq!(sync.join().unwrap(), Err(FileError::Fenced));
     assert_eq!(read(&*second), b"kept");
     assert_eq!(read(&*cluster.point_in_time_on(A)), b"kept");
+}
+
+#[test]
+fn a_copy_that_is_opened_during_a_handover_says_that_it_is_stopping() {
+    let mut cluster = Cluster::start();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap();
+    assert!(runtime.block_on(cluster.host(B).hand_over()).is_empty());
+    let state = cluster.until("the copy has started", |cluster| {
+        let state = cluster.state_on(B)?;
+        let is_starting = matches!(state, CopyState::Created | CopyState::CatchingUp);
+        (!is_starting).then_some(state)
+    });
+    assert_eq!(state, CopyState::Stopping);
 }
 
 #[test]

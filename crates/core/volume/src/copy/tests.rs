@@ -2,6 +2,7 @@
 
 mod outages;
 mod scarcity;
+mod stop;
 mod thrift;
 
 use std::collections::BTreeSet;

@@ -152,11 +152,7 @@ impl Stopper {
                     return host.wait_for_dependents(replica, &nodes.replicated).await;
                 }
             }
-            StopStep::HandOverCopies => {
-                if let Some(host) = self.api.volume_host() {
-                    host.hand_over().await;
-                }
-            }
+            StopStep::HandOverCopies => self.hand_over_copies().await,
             StopStep::StopPodsOfProcess(scope) => return nodes.stop_pods_everywhere(scope).await,
             StopStep::FlushVolumes => return nodes.replicated.flush().await,
         }
@@ -198,6 +194,19 @@ impl Stopper {
                     return;
                 }
             }
+        }
+    }
+
+    async fn hand_over_copies(&self) {
+        let Some(host) = self.api.volume_host() else {
+            return;
+        };
+        for claim in host.hand_over().await {
+            self.warn(format!(
+                "the claim {claim} may still need the vote of {}; if its writes wait, start this \
+                 machine again",
+                self.node()
+            ));
         }
     }
 

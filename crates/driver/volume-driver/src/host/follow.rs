@@ -173,7 +173,13 @@ impl VolumeHost {
             }
         };
         let report = copy.follow(placed);
-        self.copies.lock().insert(volume.to_owned(), copy);
+        let earlier = self
+            .copies
+            .lock()
+            .insert(volume.to_owned(), Arc::clone(&copy));
+        if earlier.is_none() {
+            self.stop_if_handing_over(&copy);
+        }
         self.followed.notify_all();
         CopyOutcome {
             report: Some(report),

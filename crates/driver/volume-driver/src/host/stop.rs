@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 
@@ -50,8 +51,7 @@ impl VolumeHost {
         let started = Instant::now();
         let mut saving = BTreeSet::new();
         loop {
-            let mut copies = self.all();
-            copies.retain(|copy| !copy.has_ended() && copy.reaches_another());
+            let copies = self.linked();
             if copies.is_empty() {
                 return Vec::new();
             }
@@ -100,24 +100,41 @@ impl VolumeHost {
 
     /// Tells the cluster to go on without this node, so that nobody waits for a timeout. This is
     /// the last step before the member stops while the others run.
-    pub async fn hand_over(&self) {
-        let mut copies = self.all();
-        copies.retain(|copy| copy.reaches_another());
-        for copy in &copies {
+    ///
+    /// Returns the claims, as `NAMESPACE/NAME`, whose primary may still need this node's vote.
+    pub async fn hand_over(&self) -> Vec<String> {
+        self.is_handing_over.store(true, Ordering::SeqCst);
+        for copy in self.all() {
             copy.step(Input::Stop);
         }
         // This is best effort. Otherwise the others notice the silence a few seconds later.
         until(COPIES_WAIT, || {
-            copies.iter().all(|copy| copy.has_handed_over())
+            self.linked().iter().all(|copy| copy.has_handed_over())
         })
         .await;
-        let is_needed =
-            |copy: &Arc<RunningCopy>| copy.is_needed_by_primary() && copy.reaches_another();
-        if !until(DEMOTION_WAIT, || !copies.iter().any(is_needed)).await {
-            tracing::warn!(
-                "a replicated volume still needs this node's vote, and waits for its return"
-            );
+        let mut needed = Vec::new();
+        until(DEMOTION_WAIT, || {
+            needed = self.linked();
+            needed.retain(|copy| copy.is_needed_by_primary());
+            needed.is_empty()
+        })
+        .await;
+        needed.iter().map(|copy| copy.claim()).collect()
+    }
+
+    /// Makes a copy that has just been opened join a handover that has begun. Otherwise the copy of
+    /// a new claim could become the writer in the node's last moments.
+    pub(super) fn stop_if_handing_over(&self, copy: &Arc<RunningCopy>) {
+        if self.is_handing_over.load(Ordering::SeqCst) {
+            copy.step(Input::Stop);
         }
+    }
+
+    /// Returns the running copies that another node can hear.
+    fn linked(&self) -> Vec<Arc<RunningCopy>> {
+        let mut copies = self.all();
+        copies.retain(|copy| !copy.has_ended() && copy.reaches_another());
+        copies
     }
 }
 
@@ -141,14 +158,10 @@ async fn flush(copy: Arc<RunningCopy>) -> Result<(), Unsaved> {
     }
 }
 
-/// Waits until a condition holds, and returns `false` if the time has run out first.
-async fn until(limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
-    let deadline = tokio::time::Instant::now() + limit;
-    while !holds() {
-        if tokio::time::Instant::now() >= deadline {
-            return false;
-        }
+/// Waits until a condition holds, or the time has run out.
+async fn until(limit: Duration, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + limit;
+    while !holds() && Instant::now() < deadline {
         tokio::time::sleep(STOP_POLL).await;
     }
-    true
 }

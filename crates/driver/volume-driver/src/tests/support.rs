@@ -16,7 +16,7 @@ use coracle_peers::Peers;
 use coracle_raft::MemberId;
 use coracle_runtime::budget::{Budget, Budgets, Resource};
 use coracle_volume::copy::Limits;
-use coracle_volume::placement::{Demand, NodeState, Observed, Placement};
+use coracle_volume::placement::{CopyState, Demand, NodeState, Observed, Placement};
 use coracle_volume::{FileSystem, InodeId, Name, NewInode, Permissions, Volumes as _};
 use tempfile::TempDir;
 
@@ -127,6 +127,11 @@ impl Cluster {
 
     pub(super) fn epoch(&self) -> u64 {
         self.placement.epoch
+    }
+
+    /// The state that a node has reported for its copy.
+    pub(super) fn state_on(&self, node: usize) -> Option<CopyState> {
+        Some(self.observed.reports.get(NODES[node])?.state)
     }
 
     pub(super) fn now(&self) -> HistoryPoint {

@@ -48,6 +48,8 @@ pub(crate) struct Replication {
     restored: BTreeMap<String, Journal>,
     files: BTreeMap<StoreId, CopyFiles>,
     running: BTreeMap<CopyRun, RunningCopy>,
+    /// Each member's latest process that has begun to hand over its copies.
+    handing_over: BTreeMap<usize, Process>,
     /// The volume that each pod has mounted, and the containers that write, by member.
     pods: BTreeMap<usize, Pods>,
     limits: Limits,
@@ -130,6 +132,7 @@ impl Replication {
             restored: BTreeMap::new(),
             files: BTreeMap::new(),
             running: BTreeMap::new(),
+            handing_over: BTreeMap::new(),
             pods: BTreeMap::new(),
             limits,
             rng,

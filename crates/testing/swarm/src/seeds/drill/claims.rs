@@ -41,6 +41,8 @@ enum Incident {
     Outage,
     /// A healthy machine is shut down, or all of them in turn.
     Shutdown,
+    /// A machine is shut down while a new claim's copies get their votes, and stays away.
+    EarlyShutdown,
     /// A machine joins, and another is removed.
     Replacement,
     /// All machines but one are lost. The cluster is recovered, and the claims are revived.
@@ -79,7 +81,7 @@ impl ClaimDrill {
             Incident::RestoredClaim,
         ];
         if machines > 1 {
-            possible.push(Incident::Outage);
+            possible.extend([Incident::Outage, Incident::EarlyShutdown]);
         }
         // The survivor must have a copy of every claim.
         if (2..=COPIES).contains(&machines) {
@@ -136,6 +138,7 @@ impl ClaimDrill {
                 }
                 Incident::Outage => drill.lose_a_machine(),
                 Incident::Shutdown => drill.shut_down_a_machine(),
+                Incident::EarlyShutdown => drill.shut_down_beside_a_new_claim(),
                 Incident::Replacement => drill.replace_a_machine(),
                 Incident::LostMajority => drill.lose_the_majority(),
                 Incident::LostCluster => drill.lose_the_cluster(),
@@ -166,9 +169,7 @@ fn web_pods_beside(c: &TestCluster, node: &str) -> usize {
 impl ClaimRun<'_> {
     fn lose_a_machine(&mut self) {
         let members = self.run.c.member_ids();
-        let mut spare = members.clone();
-        spare.retain(|member| self.is_spare(*member));
-        let victim = self.run.pick(&spare);
+        let victim = self.any_spare_member();
         let mut surviving = self.claims_that_survive(victim);
         let other = self.any_member();
         let preferred = self.run.pick(&[victim, other]);
@@ -226,6 +227,14 @@ impl ClaimRun<'_> {
                 self.run.c.shut_down(other);
             }
         }
+    }
+
+    fn shut_down_beside_a_new_claim(&mut self) {
+        let member = self.any_spare_member();
+        self.create_claim(member);
+        self.run_some_revisions();
+        self.run.c.shut_down(member);
+        self.wait_for_writes(&self.claims.clone());
     }
 
     fn replace_a_machine(&mut self) {
@@ -346,6 +355,12 @@ impl ClaimRun<'_> {
     fn any_member(&mut self) -> MemberId {
         let members = self.run.c.member_ids();
         self.run.pick(&members)
+    }
+
+    fn any_spare_member(&mut self) -> MemberId {
+        let mut spare = self.run.c.member_ids();
+        spare.retain(|member| self.is_spare(*member));
+        self.run.pick(&spare)
     }
 
     fn create_claim_anywhere(&mut self) {

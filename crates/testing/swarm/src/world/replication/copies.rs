@@ -35,6 +35,10 @@ impl World {
             self.step_copy(run, Input::Placement(placed.placement.clone()));
         }
         self.follow_links(run);
+        let is_handing_over = self.replication.handing_over.get(&process.member) == Some(&process);
+        if open.is_none() && is_handing_over {
+            self.step_copy(run, Input::Stop);
+        }
         // A revival closes the copy, and asks for another call.
         let copy = self.replication.running.get(&run);
         copy.map_or(last_report, |copy| copy.report.clone())
@@ -233,34 +237,24 @@ impl World {
         }
     }
 
-    /// Whether a stopping copy of this member still votes beside a primary.
     pub(crate) fn is_needed_by_a_primary(&self, m: usize) -> bool {
-        self.replication.runs_on(m).into_iter().any(|run| {
-            let RunningCopy { placed, report, .. } = &self.replication.running[&run];
-            let own = report.identity.copy;
-            report.state == CopyState::Stopping
-                && placed
-                    .placement
-                    .primary
-                    .is_some_and(|primary| primary != own)
-                && report.roster.voters.contains(&own)
+        self.linked_runs(m).into_iter().any(|run| {
+            let copy = &self.replication.running[&run];
+            copy.machine.is_needed_by_primary(published_state(copy))
         })
     }
 
     pub(crate) fn have_copies_handed_over(&self, m: usize) -> bool {
-        self.replication.runs_on(m).into_iter().all(|run| {
+        self.linked_runs(m).into_iter().all(|run| {
             let copy = &self.replication.running[&run];
-            let published = copy.placed.report.as_ref().map(|report| report.state);
-            let has_successor = copy.report.roster.voters.len() > 1;
-            let must_resign = has_successor && copy.machine.progress().is_leader;
-            copy.report.state != CopyState::Stopping
-                || (published == Some(CopyState::Stopping) && !must_resign)
+            copy.machine.has_handed_over(published_state(copy))
         })
     }
 
-    /// Tells the cluster to go on without a member's copies.
+    /// Tells the cluster to go on without a member's copies, including those that it opens later.
     pub(crate) fn hand_over_copies(&mut self, m: usize) {
-        for run in self.linked_runs(m) {
+        self.replication.handing_over.insert(m, self.process(m));
+        for run in self.replication.runs_on(m) {
             self.step_copy(run, Input::Stop);
         }
     }
@@ -311,4 +305,8 @@ impl World {
         });
         runs
     }
+}
+
+fn published_state(copy: &RunningCopy) -> Option<CopyState> {
+    copy.placed.report.as_ref().map(|report| report.state)
 }
