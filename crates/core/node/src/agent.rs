@@ -348,7 +348,7 @@ impl NodeAgent {
             Input::CheckpointSaved(result) => self.checkpoint_saved(now, &result, out),
             Input::Response(id, response) => self.handle_response(now, id, &response, out),
             Input::AnnounceStop => self.node.announce_stop(),
-            Input::Shutdown(scope) => self.pods.shut_down(scope, &context),
+            Input::Shutdown(scope) => self.pods.shutdown.request(scope),
             Input::HoldServices(services) => self.pods.shutdown.hold(services, now.mono),
             Input::Tick => {}
         }

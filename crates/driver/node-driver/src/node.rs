@@ -163,18 +163,23 @@ impl Nodes {
         loop {
             let answer = progress_after(&queue, node, Input::Shutdown(scope));
             let ShutdownProgress {
-                remaining, killed, ..
+                is_pending,
+                remaining,
+                killed,
+                ..
             } = match timeout(ANSWER_WAIT, answer).await {
                 Ok(Ok(progress)) => progress,
                 // A loop that has ended drops the message.
                 Ok(Err(_)) => return Vec::new(),
                 Err(_) => return vec![Unsaved::OwnPods { node: node.into() }],
             };
-            let Some(pod) = remaining.first() else {
+            if !is_pending && remaining.is_empty() {
                 let killed = killed.into_iter();
                 return killed.map(|pod| Unsaved::Killed { pod }).collect();
-            };
-            if Instant::now() >= log_at {
+            }
+            if let Some(pod) = remaining.first()
+                && Instant::now() >= log_at
+            {
                 log_at += SLOW_EXIT;
                 let others = remaining.len() - 1;
                 let (namespace, name) = (&pod.namespace, &pod.name);

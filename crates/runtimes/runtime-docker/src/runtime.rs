@@ -211,10 +211,24 @@ impl DockerRuntime {
         Box::pin(async move { images::load(&self.shared.engine.client()?, name, archive).await })
     }
 
+    /// Waits for the first attempt to connect, and returns whether it has ended in time. An
+    /// unresponsive Engine must not hold up the whole node.
+    fn until_looked(&self) -> impl Future<Output = bool> + Send + use<> {
+        let mut looked = self.looked.clone();
+        async move {
+            let waiting = looked.wait_for(|looked| *looked);
+            tokio::time::timeout(EXISTING_WAIT, waiting).await.is_ok()
+        }
+    }
+
     /// Stops and removes all of the node's containers, along with its volumes and its bridge.
     /// A container is still running only after a failure or a drop, and gets three seconds to exit.
     async fn remove_everything(&self) {
         self.shared.owner.end();
+        // A node may stop before it has connected, and still have containers from its last run.
+        if !self.until_looked().await {
+            tracing::warn!("Docker Engine does not respond, so the node's containers are left");
+        }
         let Ok(docker) = self.shared.engine.client() else {
             return self.shared.changes.close();
         };
@@ -626,11 +640,9 @@ impl Runtime for DockerRuntime {
         let shared = Arc::clone(&self.shared);
         match command {
             RuntimeCommand::ListExisting => {
-                let mut looked = self.looked.clone();
+                let looked = self.until_looked();
                 self.spawn(async move {
-                    // An unresponsive Engine must not delay other pods.
-                    let _ = tokio::time::timeout(EXISTING_WAIT, looked.wait_for(|looked| *looked))
-                        .await;
+                    looked.await;
                     let existing = existing(&shared).await;
                     shared.reported_existing.store(true, Ordering::Release);
                     shared.emit(RuntimeEvent::Existing(existing));
@@ -908,5 +920,24 @@ mod tests {
             ),
             (1, 1)
         );
+    }
+
+    #[tokio::test]
+    async fn a_shutdown_before_the_first_connection_removes_the_containers_of_the_last_run() {
+        let engine = FakeEngine::new(|request| match request.split('?').next().unwrap() {
+            "GET /containers/json" => (200, br#"[{"Id":"earlier"}]"#.to_vec()),
+            "DELETE /containers/earlier" => (204, Vec::new()),
+            _ => (404, br#"{"message":"not found"}"#.to_vec()),
+        });
+        let directory = tempfile::tempdir().unwrap();
+        let options = DockerOptions {
+            socket: engine.socket.clone(),
+            state_dir: Some(directory.path().into()),
+            ..DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24))
+        };
+        // The fake Engine runs on this thread, so it cannot respond before the shutdown has begun.
+        let runtime = DockerRuntime::new(options, Arc::new(FakeHost::default())).unwrap();
+        runtime.shutdown().await;
+        assert_eq!(engine.asked("DELETE /containers/earlier"), 1);
     }
 }

@@ -12,7 +12,7 @@ use coracle_base::{Collect as _, DelayQueue, Instant, Now, OrderBy as _};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
 
 use super::restarts::Restarts;
-use super::shutdown::{Shutdown, ShutdownScope};
+use super::shutdown::Shutdown;
 use crate::context::{Context, Shared};
 use crate::pod_worker::PodWorker;
 use crate::spec::pod_spec::PodView;
@@ -21,6 +21,8 @@ use crate::{Checkpoint, CheckpointError, Output, PodCheckpoint, RequestId, admis
 /// How long checkpointed pods wait for the API server, whose desired state may have changed. After
 /// that they start without it.
 const API_WAIT: Duration = Duration::from_secs(5);
+/// How much longer than that a shutdown waits for a runtime that has not reported its containers.
+const RUNTIME_WAIT: Duration = Duration::from_secs(15);
 
 /// The maximum number of pods advanced in one step, which keeps steps short. The rest wait for the
 /// next step.
@@ -195,9 +197,16 @@ impl Pods {
             && self.workers.values().all(|worker| is_safe(worker))
     }
 
-    /// Adds the pods of a scope to the node's shutdown. The next advance terminates them.
-    pub(super) fn shut_down(&mut self, scope: ShutdownScope, context: &Context<'_>) {
-        self.shutdown.widen(scope, &self.workers, context);
+    /// Returns until when a shutdown waits for the containers that may have outlived the last
+    /// agent, or `None` if it need not wait. It could not stop a container that has no worker yet.
+    fn adoption_deadline(&self) -> Option<Instant> {
+        let deadline = match &self.existing {
+            None => self.offline_at + RUNTIME_WAIT,
+            Some(existing) if existing.is_empty() => return None,
+            // The first listing empties them. Without one, the checkpoint's pods are adopted then.
+            Some(_) => self.offline_at,
+        };
+        (self.now < deadline).then_some(deadline)
     }
 
     pub(super) fn count(&self) -> usize {
@@ -263,11 +272,13 @@ impl Pods {
         let may_admit = self.existing.is_some() && !self.shutdown.has_begun();
         let offline = (may_admit && !self.saved.is_empty()).then_some(self.offline_at);
         let started = self.is_starting().then_some(self.offline_at);
+        let adoption = self.adoption_deadline();
         [
             self.timers.next(),
             backlog,
             offline,
             started,
+            adoption.filter(|_| self.shutdown.is_pending()),
             self.shutdown.next_wakeup(),
         ]
         .into_iter()
@@ -728,6 +739,9 @@ impl Pods {
         self.now = context.now.mono;
         self.retry_resizes(context);
         self.admit(context);
+        if self.adoption_deadline().is_none() {
+            self.shutdown.begin_requested(&self.workers, context);
+        }
         for uid in self.shutdown.advance(&mut self.workers, context) {
             self.touched.insert(uid);
         }

@@ -44,6 +44,9 @@ pub enum ShutdownScope {
 /// How far a node's shutdown has got.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShutdownProgress {
+    /// Whether the shutdown has yet to choose its pods, because an agent that has just started is
+    /// still adopting them.
+    pub is_pending: bool,
     /// The pods that have yet to exit.
     pub remaining: Vec<ObjectKey>,
     /// The pods that write data and had to be killed, because they did not exit within their grace
@@ -56,6 +59,8 @@ pub struct ShutdownProgress {
 #[derive(Debug)]
 pub(super) struct Shutdown {
     /// The widest scope that has been requested.
+    requested: Option<ShutdownScope>,
+    /// The widest scope whose pods have been chosen.
     scope: Option<ShutdownScope>,
     /// When the time for that scope is up.
     deadline: Instant,
@@ -85,6 +90,7 @@ struct Leaving {
 impl Shutdown {
     pub(super) const fn new() -> Self {
         Self {
+            requested: None,
             scope: None,
             deadline: Instant::ZERO,
             remaining: BTreeMap::new(),
@@ -99,6 +105,10 @@ impl Shutdown {
         self.scope.is_some()
     }
 
+    pub(super) fn is_pending(&self) -> bool {
+        self.requested > self.scope
+    }
+
     /// Returns whether the shutdown has terminated a pod since the last call.
     pub(super) fn take_has_signaled(&mut self) -> bool {
         std::mem::take(&mut self.has_signaled)
@@ -111,6 +121,7 @@ impl Shutdown {
     pub(super) fn progress(&self) -> ShutdownProgress {
         let needed = || self.needed().into_iter().cloned().collect_set();
         ShutdownProgress {
+            is_pending: self.is_pending(),
             needed: self.has_begun().then(needed),
             remaining: self.remaining.values().map(|pod| pod.key.clone()).collect(),
             killed: self.killed.clone(),
@@ -132,11 +143,16 @@ impl Shutdown {
         self.held_until = now + HOLD_TIME;
     }
 
-    /// Adds the pods of a scope. Repeating a request changes nothing.
-    pub(super) fn widen(&mut self, scope: ShutdownScope, workers: &Workers, context: &Context<'_>) {
-        if self.scope >= Some(scope) {
+    /// Asks for the pods of a scope to be terminated. Repeating a request changes nothing.
+    pub(super) fn request(&mut self, scope: ShutdownScope) {
+        self.requested = self.requested.max(Some(scope));
+    }
+
+    /// Adds the pods of the requested scope.
+    pub(super) fn begin_requested(&mut self, workers: &Workers, context: &Context<'_>) {
+        let Some(scope) = self.requested.filter(|_| self.is_pending()) else {
             return;
-        }
+        };
         self.scope = Some(scope);
         let time = match scope {
             ShutdownScope::DataOutsideCluster | ShutdownScope::Data => SHUTDOWN_GRACE_MAX,

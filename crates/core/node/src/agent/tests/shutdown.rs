@@ -74,6 +74,27 @@ fn a_pod_with_data_gets_its_whole_grace_period() {
 }
 
 #[test]
+fn a_pod_with_data_gets_its_grace_period_although_a_new_agent_has_yet_to_adopt_it() {
+    for has_api in [true, false] {
+        let mut h = node(Some(100));
+        start(&mut h, [writer("db", bind_mount(), 120)]);
+        h.restart_agent_unsynced();
+
+        h.step(Input::Shutdown(ShutdownScope::Data));
+        assert!(!h.has_stopped_pods());
+        if has_api {
+            h.resync();
+        }
+        h.advance(secs(99));
+        assert_eq!(h.remaining_pods(), ["db"]);
+        h.advance(secs(10));
+        assert!(h.has_stopped_pods());
+        assert!(h.killed_pods().is_empty());
+        assert_eq!((h.starts(), h.running()), (1, 0));
+    }
+}
+
+#[test]
 fn a_killed_pod_is_reported_only_if_it_had_data_and_wanted_time() {
     let mut h = node(None);
     let slow = writer("slow", bind_mount(), 20);
