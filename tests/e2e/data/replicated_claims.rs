@@ -18,6 +18,8 @@ tests! {
     one_of_two_machines_gives_up_its_copy_before_it_is_removed: [WasmTargets, Members(2)],
     the_second_of_two_machines_takes_over_the_vote_and_the_claim_when_the_first_is_removed: [WasmTargets, Members(2)],
     the_first_of_two_machines_takes_over_a_claim_and_goes_on_without_the_second: [WasmTargets, Members(2)],
+    the_second_of_two_machines_gives_up_its_vote_if_it_is_stopped_as_soon_as_it_is_back: [WasmTargets, Members(2)],
+    the_second_of_two_machines_names_the_claims_that_keep_its_vote_because_the_first_is_down: [WasmTargets, Members(2)],
     a_claim_without_a_majority_is_revived_from_its_last_copy: [WasmTargets, Members(2)],
 }
 
@@ -247,6 +249,25 @@ fn the_first_of_two_machines_takes_over_a_claim_and_goes_on_without_the_second()
     b.kill();
     notes.add(&a, "wednesday");
     notes.until_served(&a, &["monday", "tuesday", "wednesday"]);
+}
+
+fn the_second_of_two_machines_gives_up_its_vote_if_it_is_stopped_as_soon_as_it_is_back() {
+    let [a, mut b] = two();
+    let notes = notes_on(&a, "b");
+    b.kill();
+    b.start(&[]);
+    assert!(b.signal("INT").success(), "{}", b.output());
+    notes.until_served(&a, &["monday"]);
+    notes.add(&a, "tuesday");
+}
+
+fn the_second_of_two_machines_names_the_claims_that_keep_its_vote_because_the_first_is_down() {
+    let [mut a, b] = two();
+    notes_on(&a, "b");
+    a.kill();
+    let warnings = b.coracle(&["down", "--yes"]).stderr;
+    let warning = "the claim default/notes may still need the vote of b";
+    assert!(warnings.contains(warning), "{warnings}");
 }
 
 fn a_claim_without_a_majority_is_revived_from_its_last_copy() {

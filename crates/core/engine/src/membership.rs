@@ -9,6 +9,7 @@ pub mod join_token;
 pub mod known_networks;
 pub mod life_cycle;
 pub(crate) mod members;
+pub mod needed_votes;
 mod peer_table;
 pub mod registration;
 pub mod removed_node;

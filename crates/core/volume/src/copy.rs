@@ -18,7 +18,6 @@ mod repair;
 mod replay;
 mod rollback;
 mod state;
-mod stop;
 mod task;
 mod transfer;
 mod waits;
@@ -367,6 +366,16 @@ impl VolumeCopy {
             repaired_blocks: self.repair.repaired,
             peers: peers.collect(),
         }
+    }
+
+    /// Returns whether the other nodes know of [`Input::Stop`], and will not wait for this copy to
+    /// lead. `published` is the state in this copy's report, as the cluster has stored it.
+    pub fn has_handed_over(&self, published: Option<CopyState>) -> bool {
+        // A lost copy goes on reporting that it is lost.
+        let is_published = self.is_stopping && published == Some(self.report().state);
+        let has_successor = self.member.membership().voters.len() > 1;
+        let must_resign = has_successor && self.member.is_leader();
+        is_published && !must_resign
     }
 
     fn kind(&self) -> MemberKind {

@@ -6,6 +6,7 @@
 //! reports late. Every step that could lose data therefore rests on a fact that stays true once it
 //! is true.
 
+mod demotion;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,8 @@ use std::fmt;
 
 use coracle_base::{OrderBy as _, Timestamp, majority};
 use serde::{Deserialize, Serialize};
+
+pub use self::demotion::Demotion;
 
 /// The number of copies that a volume has if there are enough nodes.
 pub const COPIES: usize = 3;

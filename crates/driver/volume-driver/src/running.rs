@@ -336,13 +336,6 @@ impl RunningCopy {
         machine.is_none_or(|machine| machine.has_handed_over(state.published))
     }
 
-    /// See [`VolumeCopy::is_needed_by_primary`]. A copy that has ended cannot help its primary.
-    pub(crate) fn is_needed_by_primary(&self) -> bool {
-        let state = self.state.lock();
-        let machine = state.machine.as_ref();
-        machine.is_some_and(|machine| machine.is_needed_by_primary(state.published))
-    }
-
     /// Returns `None` if the copy has ended.
     pub(crate) fn status(&self) -> Option<CopyStatus> {
         let state = self.state.lock();

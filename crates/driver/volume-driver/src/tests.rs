@@ -49,7 +49,7 @@ fn a_copy_that_is_opened_during_a_handover_says_that_it_is_stopping() {
         .enable_time()
         .build()
         .unwrap();
-    assert!(runtime.block_on(cluster.host(B).hand_over()).is_empty());
+    runtime.block_on(cluster.host(B).hand_over());
     let state = cluster.until("the copy has started", |cluster| {
         let state = cluster.state_on(B)?;
         let is_starting = matches!(state, CopyState::Created | CopyState::CatchingUp);

@@ -2,7 +2,6 @@
 
 mod outages;
 mod scarcity;
-mod stop;
 mod thrift;
 
 use std::collections::BTreeSet;

@@ -396,3 +396,62 @@ fn a_revival_passes_a_generation_that_only_the_copy_remembers() {
     let revived = cluster.placement.revive("a", &cluster.observed).unwrap();
     assert_eq!(revived.generation, 101);
 }
+
+/// Two nodes, of which "a" has the primary. No pod uses the volume.
+fn primary_and_standby() -> Cluster {
+    let mut cluster = Cluster::of(&["a"]);
+    cluster.join("b");
+    cluster.demand(Demand::Nowhere);
+    cluster
+}
+
+impl Cluster {
+    fn demotion_of(&self, node: &str) -> Option<Demotion> {
+        self.placement.demotion_of(node, &self.observed)
+    }
+}
+
+#[test]
+fn a_standby_may_exit_only_once_the_controller_knows_of_its_stop() {
+    let mut cluster = primary_and_standby();
+    assert_eq!(cluster.demotion_of("a"), None);
+    assert_eq!(cluster.demotion_of("b"), Some(Demotion::Unconfirmed));
+    cluster.report("b").state = CopyState::Stopping;
+    assert_eq!(cluster.demotion_of("b"), None);
+}
+
+#[test]
+fn a_standby_that_was_briefly_the_writer_waits_for_a_roster_of_the_latest_generation() {
+    let mut cluster = primary_and_standby();
+    cluster.observed.demand = Demand::Node("b".into());
+    cluster.reconcile();
+    cluster.report("b").state = CopyState::Stopping;
+    assert_eq!(cluster.demotion_of("b"), Some(Demotion::Pending));
+
+    // The roster shows no vote, but the leader may be acting on the earlier placement.
+    cluster.reconcile();
+    assert_eq!(cluster.voting_nodes(), ["a"]);
+    assert_eq!(cluster.demotion_of("b"), Some(Demotion::Unconfirmed));
+
+    let generation = cluster.placement.generation;
+    let roster = &mut cluster.report("a").roster;
+    roster.version += 1;
+    roster.generation = generation;
+    assert_eq!(cluster.demotion_of("b"), None);
+}
+
+#[test]
+fn a_standby_that_is_no_longer_the_writer_waits_until_its_vote_is_gone() {
+    let mut cluster = primary_and_standby();
+    cluster.demand(Demand::Node("b".into()));
+    cluster.report("b").state = CopyState::Stopping;
+    cluster.reconcile();
+    assert_eq!(cluster.placement.writer, None);
+    assert_eq!(cluster.demotion_of("b"), Some(Demotion::Pending));
+}
+
+#[test]
+fn no_node_of_three_waits_for_a_demotion() {
+    let cluster = Cluster::of(&["a", "b", "c"]);
+    assert_eq!(cluster.demotion_of("b"), None);
+}

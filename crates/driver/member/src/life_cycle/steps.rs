@@ -201,7 +201,8 @@ impl Stopper {
         let Some(host) = self.api.volume_host() else {
             return;
         };
-        for claim in host.hand_over().await {
+        host.hand_over().await;
+        for claim in host.wait_for_demotions(self.api.replica()).await {
             self.warn(format!(
                 "the claim {claim} may still need the vote of {}; if its writes wait, start this \
                  machine again",

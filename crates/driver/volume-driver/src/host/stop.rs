@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_engine::membership::dependents::{Awaited, Dependent, StoppingNode, was_killed};
 use coracle_engine::membership::life_cycle::{COPIES_WAIT, DEMOTION_WAIT, FLUSH_WAIT, Unsaved};
+use coracle_engine::membership::needed_votes::needed_votes;
 use coracle_member_handle::replica::Replica;
 use coracle_volume::copy::{Input, Output};
 use futures_util::future::join_all;
@@ -20,8 +21,8 @@ use crate::status::ask;
 
 /// How often a stopping node looks whether what it waits for has happened.
 const STOP_POLL: Duration = Duration::from_millis(5);
-/// How often it looks whether the pods on other nodes have saved.
-const DEPENDENTS_POLL: Duration = Duration::from_millis(50);
+/// How often it looks if that takes a pass over all volumes in its view.
+const VIEW_POLL: Duration = Duration::from_millis(50);
 
 impl VolumeHost {
     /// Waits, for a limited time, until a majority has the changes that were not synced.
@@ -75,7 +76,7 @@ impl VolumeHost {
                 unsaved.extend(killed.map(|pod| Unsaved::Killed { pod }));
                 return unsaved;
             }
-            tokio::time::sleep(DEPENDENTS_POLL).await;
+            tokio::time::sleep(VIEW_POLL).await;
         }
     }
 
@@ -98,11 +99,8 @@ impl VolumeHost {
         Some(Unsaved::OtherPods { claim, writer })
     }
 
-    /// Tells the cluster to go on without this node, so that nobody waits for a timeout. This is
-    /// the last step before the member stops while the others run.
-    ///
-    /// Returns the claims, as `NAMESPACE/NAME`, whose primary may still need this node's vote.
-    pub async fn hand_over(&self) -> Vec<String> {
+    /// Tells the cluster to go on without this node, so that nobody waits for a timeout.
+    pub async fn hand_over(&self) {
         self.is_handing_over.store(true, Ordering::SeqCst);
         for copy in self.all() {
             copy.step(Input::Stop);
@@ -112,14 +110,21 @@ impl VolumeHost {
             self.linked().iter().all(|copy| copy.has_handed_over())
         })
         .await;
-        let mut needed = Vec::new();
-        until(DEMOTION_WAIT, || {
-            needed = self.linked();
-            needed.retain(|copy| copy.is_needed_by_primary());
-            needed.is_empty()
-        })
-        .await;
-        needed.iter().map(|copy| copy.claim()).collect()
+    }
+
+    /// Waits, after [`Self::hand_over`], until primaries have taken over this node's votes.
+    ///
+    /// Returns the claims, as `NAMESPACE/NAME`, that may still need them.
+    pub async fn wait_for_demotions(&self, replica: &Replica) -> Vec<String> {
+        let deadline = Instant::now() + DEMOTION_WAIT;
+        let responds = |member| !self.peers.is_member_unresponsive(member);
+        loop {
+            let needed = needed_votes(&self.node, &replica.local_view(), responds);
+            if !needed.iter().any(|vote| vote.is_awaited) || Instant::now() >= deadline {
+                return needed.into_iter().map(|vote| vote.claim).collect();
+            }
+            tokio::time::sleep(VIEW_POLL).await;
+        }
     }
 
     /// Makes a copy that has just been opened join a handover that has begun. Otherwise the copy of

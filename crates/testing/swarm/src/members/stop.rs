@@ -87,7 +87,7 @@ impl TestCluster {
             }
             StopStep::HandOverCopies => {
                 self.wait_at_most(COPIES_WAIT, |world| world.have_copies_handed_over(m));
-                self.wait_at_most(DEMOTION_WAIT, |world| !world.is_needed_by_a_primary(m));
+                self.wait_at_most(DEMOTION_WAIT, |world| !world.awaits_demotions(m));
                 if stops_volumes_first {
                     self.world.close_copies(m);
                     self.world.begin_node_shutdown(m);

@@ -4,7 +4,7 @@ use super::*;
 
 impl Group {
     /// Changes who votes, and records the resulting roster as the controller does.
-    pub(super) fn set_primary(&mut self, primary: Option<CopyId>) {
+    fn set_primary(&mut self, primary: Option<CopyId>) {
         self.placement.primary = primary;
         self.placement.generation += 1;
         for node in 0..3 {

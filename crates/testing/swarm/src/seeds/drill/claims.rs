@@ -43,6 +43,8 @@ enum Incident {
     Shutdown,
     /// A machine is shut down while a new claim's copies get their votes, and stays away.
     EarlyShutdown,
+    /// A machine crashes, is shut down as soon as it is back, and stays away.
+    BriefReturn,
     /// A machine joins, and another is removed.
     Replacement,
     /// All machines but one are lost. The cluster is recovered, and the claims are revived.
@@ -81,7 +83,11 @@ impl ClaimDrill {
             Incident::RestoredClaim,
         ];
         if machines > 1 {
-            possible.extend([Incident::Outage, Incident::EarlyShutdown]);
+            possible.extend([
+                Incident::Outage,
+                Incident::EarlyShutdown,
+                Incident::BriefReturn,
+            ]);
         }
         // The survivor must have a copy of every claim.
         if (2..=COPIES).contains(&machines) {
@@ -139,6 +145,7 @@ impl ClaimDrill {
                 Incident::Outage => drill.lose_a_machine(),
                 Incident::Shutdown => drill.shut_down_a_machine(),
                 Incident::EarlyShutdown => drill.shut_down_beside_a_new_claim(),
+                Incident::BriefReturn => drill.shut_down_after_a_restart(),
                 Incident::Replacement => drill.replace_a_machine(),
                 Incident::LostMajority => drill.lose_the_majority(),
                 Incident::LostCluster => drill.lose_the_cluster(),
@@ -233,6 +240,22 @@ impl ClaimRun<'_> {
         let member = self.any_spare_member();
         self.create_claim(member);
         self.run_some_revisions();
+        self.run.c.shut_down(member);
+        self.wait_for_writes(&self.claims.clone());
+    }
+
+    fn shut_down_after_a_restart(&mut self) {
+        let member = self.any_spare_member();
+        let claim = self.create_claim(member);
+        self.wait_for_writes(&[claim]);
+        self.run.c.crash(member);
+        let latest = self.run.c.view().revision();
+        self.run.c.restart(member);
+        // A real member handles a signal as an orderly stop only once it has caught up.
+        self.run.c.run_until(|c| {
+            let view = c.world.members[c.world.index_of(member)].serving_view();
+            view.is_some_and(|view| view.revision() >= latest)
+        });
         self.run.c.shut_down(member);
         self.wait_for_writes(&self.claims.clone());
     }

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use coracle_engine::Published as _;
 use coracle_engine::member_controller::PlacedVolume;
 use coracle_engine::membership::dependents::{Awaited, StoppingNode};
+use coracle_engine::membership::needed_votes::needed_votes;
 use coracle_raft::PersistId;
 use coracle_volume::copy::{Input, Output, VolumeCopy, WaitId};
 use coracle_volume::placement::{CopyState, Identity, Report};
@@ -237,17 +239,18 @@ impl World {
         }
     }
 
-    pub(crate) fn is_needed_by_a_primary(&self, m: usize) -> bool {
-        self.linked_runs(m).into_iter().any(|run| {
-            let copy = &self.replication.running[&run];
-            copy.machine.is_needed_by_primary(published_state(copy))
-        })
+    pub(crate) fn awaits_demotions(&self, m: usize) -> bool {
+        let member = &self.members[m];
+        let responds = |other| self.is_linked(member.id, other);
+        let needed = needed_votes(&member.name(), &member.view(), responds);
+        needed.iter().any(|vote| vote.is_awaited)
     }
 
     pub(crate) fn have_copies_handed_over(&self, m: usize) -> bool {
         self.linked_runs(m).into_iter().all(|run| {
             let copy = &self.replication.running[&run];
-            copy.machine.has_handed_over(published_state(copy))
+            let published = copy.placed.report.as_ref().map(|report| report.state);
+            copy.machine.has_handed_over(published)
         })
     }
 
@@ -305,8 +308,4 @@ impl World {
         });
         runs
     }
-}
-
-fn published_state(copy: &RunningCopy) -> Option<CopyState> {
-    copy.placed.report.as_ref().map(|report| report.state)
 }
