@@ -214,6 +214,9 @@ fn a_closed_lid_fails_no_new_request_and_ends_the_open_connections() {
         stream.read_exact(&mut [0])?;
         io::Result::Ok(stream)
     });
+    // Linux fails a connection after three seconds without an ARP reply, and on a busy machine the
+    // address takes longer to move. A client that has just used the address does not ask again.
+    eventually("the address answers", || machines.visit(ADDRESS, SINGLE));
 
     hosts.plug(victim, false);
     // A Service that simply has no pods refuses, instead of letting its client time out.
