@@ -345,6 +345,22 @@ def owned(fields, path=()):
     return set().union(*(owned(rest, path if key == "." else (*path, key)) for key, rest in fields.items()))
 
 
+def item_with_null_key(difference):
+    """Both servers record an item under the key that was sent, which the default of a null then changes."""
+
+    def had_null_key(item):
+        steps = {step for path in owned(stored(difference.before)["owners"]) for step in path}
+        keys = [json.loads(step[2:]) for step in steps if step.startswith("k:")]
+        return any(None in key.values() and all(part in (None, item.get(name)) for name, part in key.items()) for key in keys)
+
+    def is_known(node, sent, before, real, ours):
+        is_kept = node.get(X + "list-type") == "map" and isinstance(real, list) and len(real) > 0 and isinstance(before, list)
+        is_removed = sent is ABSENT and ours is ABSENT
+        return is_kept and is_removed and all(item in before and had_null_key(item) for item in real)
+
+    return applies_differ_only(difference, is_known)
+
+
 def null_in_default(difference):
     def is_known(path):
         node, defaults = difference.spec, []
@@ -417,9 +433,14 @@ def is_set_with_whole_number(node, items):
     return is_set and isinstance(items, list) and any(isinstance(item, int) for item in items)
 
 
+def has_set_with_whole_number(node, value):
+    keys = value.keys() if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else []
+    return is_set_with_whole_number(node, value) or any(has_set_with_whole_number(child(node, key), value[key]) for key in keys)
+
+
 def unchanged_set_of_numbers(difference):
     def is_known(node, old, new):
-        return old == new and is_set_with_whole_number(node, old)
+        return old == new and has_set_with_whole_number(node, old)
 
     values = immutable_values(difference, difference.real, difference.ours)
     return values and all(is_known(*value) for value in values)
@@ -502,6 +523,7 @@ RARE = {
     emptied_map_that_needs_fields: "Coracle refuses an apply that empties a map with `required` or `minProperties`; 1.34 defaults or drops the map",
     managers_of_emptied_list: "if an emptied list gets its default, its other managers keep it in 1.34, and lose it in Coracle",
     applied_null: "an applied null removes a nullable object with an unowned field in 1.34; Coracle keeps null",
+    item_with_null_key: "1.34 keeps an item that was applied with a null in its key, although its manager has dropped the list; Coracle removes it",
     null_in_default: "both drop a null in a map's default, but 1.34 records a manager for it",
     refused_null_in_default: "1.34 refuses a null inside a default that has replaced the client's null; Coracle drops it",
     constraint_with_null_in_default: "both drop a null in a default, but 1.34 checks `enum` and `minProperties` before that, and Coracle afterward",
