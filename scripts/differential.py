@@ -434,8 +434,11 @@ def is_set_with_whole_number(node, items):
 
 
 def has_set_with_whole_number(node, value):
-    keys = value.keys() if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else []
-    return is_set_with_whole_number(node, value) or any(has_set_with_whole_number(child(node, key), value[key]) for key in keys)
+    if is_set_with_whole_number(node, value):
+        return True
+    if isinstance(value, dict):
+        return any(has_set_with_whole_number(child(node, key), field) for key, field in value.items())
+    return isinstance(value, list) and any(has_set_with_whole_number(child(node, 0), item) for item in value)
 
 
 def unchanged_set_of_numbers(difference):
