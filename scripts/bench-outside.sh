@@ -4,7 +4,7 @@
 #
 #   CORACLE_BENCH_DIR      a directory that keeps the builds for the next run; by default a temporary one
 #   CORACLE_BENCH_ROUNDS   how often each test runs; a figure is the median (3)
-#   CORACLE_BENCH_PROFILE  1: adds the profile lines of docs/reference/test-speed.md to both crates
+#   CORACLE_BENCH_PROFILE  1: adds the profile lines of docs/reference/testing.md to both crates
 #
 # It needs Rust's target wasm32-wasip2. The first build takes about a quarter of an hour of CPU time.
 set -euo pipefail
@@ -31,7 +31,7 @@ block() { awk -v fence='```' -v language="$2" 'on && $0 == fence { exit } on; $0
 build() {
   mkdir -p "$1/tests"
   block "$TOP/docs/guides/library.md" toml | sed "s|\"mine\"|\"$1\"|; s|\.\./coracle/|$2/|; /^\[profile/,\$d" >"$1/Cargo.toml"
-  [ -z "${CORACLE_BENCH_PROFILE:-}" ] || block "$TOP/docs/reference/test-speed.md" toml >>"$1/Cargo.toml"
+  [ -z "${CORACLE_BENCH_PROFILE:-}" ] || block "$TOP/docs/reference/testing.md" toml >>"$1/Cargo.toml"
   cp -p "$TOP/Cargo.lock" hello.wasm chatty.wasm "$1"
   cp -p "$TOP/benches/outside/tests.rs" "$1/tests"
   (cd "$1" && cargo test --no-run --message-format json-render-diagnostics) | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p'
@@ -66,7 +66,7 @@ row() {
 
 export LC_ALL=C
 cp -p "$TOP/rust-toolchain.toml" .
-block "$TOP/README.md" rust >hello.new
+block "$TOP/docs/start.md" rust >hello.new
 cmp -s hello.new hello.rs || { rustc --target wasm32-wasip2 -O --crate-name hello hello.new && mv hello.new hello.rs; } || exit
 [ chatty.wasm -nt "$TOP/benches/outside/chatty.rs" ] || rustc --target wasm32-wasip2 -O --edition 2024 "$TOP/benches/outside/chatty.rs"
 [ -d "$BASELINE" ] || git -C "$TOP" archive --prefix "$BASELINE/" "$BASELINE" | tar -x

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""bench-ratios.py [FILE...]: reads the output of benchmarks, updates their rows in benches/README.md, and draws benches/ratios.svg."""
+"""bench-ratios.py [FILE...]: reads the output of benchmarks, updates their rows in docs/performance.md, and draws docs/ratios.svg."""
 import fileinput
 import math
 import re
@@ -7,7 +7,7 @@ import sys
 from html import escape
 from pathlib import Path
 
-BENCHES = Path(__file__).resolve().parent.parent / "benches"
+DOCS = Path(__file__).resolve().parent.parent / "docs"
 # The operation, the peer, the command, and a pattern in which # stands for the ratio. A leading "1/" means that the output has its inverse.
 ROWS = [
     ("starting a test API server", "etcd and kube-apiserver", "bench envtest", "every 2 ms: Coracle is faster#"),
@@ -75,7 +75,7 @@ def chart(bars):
     yield "</svg>\n"
 
 
-output, page = "".join(fileinput.input(encoding="utf-8")), (BENCHES / "README.md").read_text("utf-8")
+output, page = "".join(fileinput.input(encoding="utf-8")), (DOCS / "performance.md").read_text("utf-8")
 if not any(measured(row[-1], output) for row in ROWS):
     sys.exit("error: the input has no ratio of the table; is the peer installed?")
 table, bars = HEAD, []
@@ -84,5 +84,5 @@ for subject, peer, command, pattern in ROWS:
     if ratio := measured(pattern, output) or measured(re.escape(start) + "#", page):
         table += f"{start} {ratio:g} | `{command}` |\n"
         bars.append((f"{subject}, vs. {peer}", ratio))
-(BENCHES / "README.md").write_text(re.sub(re.escape(HEAD) + r"(\|.*\n)*", table, page), "utf-8")
-(BENCHES / "ratios.svg").write_text("\n".join(chart(bars)), "utf-8")
+(DOCS / "performance.md").write_text(re.sub(re.escape(HEAD) + r"(\|.*\n)*", table, page), "utf-8")
+(DOCS / "ratios.svg").write_text("\n".join(chart(bars)), "utf-8")

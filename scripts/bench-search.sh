@@ -13,7 +13,7 @@ mkdir -p examples/search_test
 cp "$TOP/examples/search_test.rs" examples/search_test/main.rs
 cp "$TOP/examples/operator.rs" examples/search_test/
 cp -rT examples/search_test examples/search_test_mimalloc
-grep -o '#\[global_allocator\][^`]*' "$TOP/docs/guides/testing.md" >>examples/search_test_mimalloc/main.rs
+grep -o '#\[global_allocator\][^`]*' "$TOP/docs/reference/search.md" >>examples/search_test_mimalloc/main.rs
 cargo add --quiet --dev mimalloc
 cargo build --examples
 SEARCH=${CARGO_TARGET_DIR:-target}/debug/examples/search_test

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# engines.sh CORACLE CACHE [SETUP...]: runs a Compose project on each setup of docs/reference/docker.md.
+# engines.sh CORACLE CACHE [SETUP...]: runs a Compose project on each setup of docs/reference/runtimes.md.
 #
 # A setup has its own network, mounts and processes, and no route out. Debian sid's packages are unpacked into CACHE and laid
 # over its /usr. It needs root on Debian, FUSE, curl, a static busybox, docker-registry and docker-compose.
@@ -357,7 +357,7 @@ needs_member_in_container() {
   is_refused 'the Engine has its own network'
   coracle down
 
-  # The stand-in for Debian's image installs nothing. It gets the packages by mounts instead.
+  # The substitute for Debian's image installs nothing. It gets the packages by mounts instead.
   mkdir -p debian/{usr/bin,etc/docker,sbin,tmp,var}
   ln -s usr/{bin,lib,lib64} debian
   ln -s /run debian/var

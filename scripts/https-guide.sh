@@ -74,7 +74,7 @@ dockerd --config-file daemon.json --data-root "$WORK/docker" --exec-root "$WORK/
   --host "$DOCKER_HOST" --storage-driver vfs --bridge none --shutdown-timeout 3 >docker.log 2>&1 &
 eventually docker version
 
-# A stand-in for the official image, with its command and its data directory.
+# A substitute for the official image, with its command and its data directory.
 install -D "$(command -v caddy)" image/usr/bin/caddy
 install -D pebble.pem image/etc/ssl/certs/ca-certificates.crt
 ldd image/usr/bin/caddy | grep -o '/[^ ]*' | xargs cp --parents --target-directory image

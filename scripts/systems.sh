@@ -2,7 +2,7 @@
 # systems.sh wine|qemu|linux SCENARIO PROGRAM [ARGUMENT...]: runs a build for Windows, for AArch64 or for x86-64 on this Linux.
 #
 #   run      any program with its arguments
-#   tour     the README's tour, the machine's facts, volumes, a kill, a backup and the deletion
+#   tour     the tour, the machine's facts, volumes, a kill, a backup and the deletion
 #   service  `coracle service`, under Wine
 #   mixed    a cluster with two members of the Linux program ARGUMENT
 #

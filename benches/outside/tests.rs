@@ -21,7 +21,7 @@ async fn pods(cluster: &Cluster) -> Vec<Pod> {
         .items
 }
 
-/// Runs one pod of the README's server on each member.
+/// Runs one pod of the tour's server on each member.
 async fn hello(builder: ClusterBuilder, members: u64) {
     let cluster = builder
         .members(members)

@@ -1,4 +1,4 @@
-//! How long the README's server takes from a finished build to its first response: with
+//! How long the tour's server takes from a finished build to its first response: with
 //! `coracle dev` of one binary, and with `coracle run` of another.
 
 use std::fs::{self, File};
@@ -55,13 +55,11 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 
 /// Builds the server once for each [`greeting`].
 fn build(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let readme = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md"))?;
-    let mut blocks = readme
-        .split("```")
-        .filter_map(|it| it.strip_prefix("rust\n"));
+    let tour = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/start.md"))?;
+    let mut blocks = tour.split("```").filter_map(|it| it.strip_prefix("rust\n"));
     let server = blocks
         .find(|block| block.contains("TcpListener"))
-        .context("the README has no server")?;
+        .context("the tour has no server")?;
     let source = directory.join("hello.rs");
     let mut files = Vec::new();
     for version in 0..VERSIONS {

@@ -1,4 +1,4 @@
-//! The first start of a program in each language: the table in `docs/design/records.md`.
+//! The first start of a program in each language: the table in `docs/performance.md`.
 //!
 //! It measures the binary that `CORACLE_BENCH_PROGRAM` names, so two versions can be compared. It
 //! needs kubectl and the examples' toolchains: Go, clang with lld and wasi-libc, and the Python

@@ -1,5 +1,5 @@
 # A member with its own Engine, for rootless Docker, Docker Desktop and Colima. Put the `coracle`
-# binary for Linux beside this file, and see docs/reference/docker.md.
+# binary for Linux beside this file, and see docs/reference/runtimes.md.
 name: coracle
 services:
   member:

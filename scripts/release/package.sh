@@ -37,7 +37,7 @@ esac
 documents() {
   mkdir -p share/doc/coracle
   # The pages link to each other, and the guides use the examples.
-  git -C "$TOP" -c tar.umask=022 archive HEAD '*.md' LICENSE docs examples benches/ratios.svg crates/cli/images/web.wasm |
+  git -C "$TOP" -c tar.umask=022 archive HEAD '*.md' LICENSE docs examples crates/cli/images/web.wasm |
     tar -xC share/doc/coracle
   (cd "$TOP" && "$HERE/licenses.py" "$target") >share/doc/coracle/THIRD-PARTY-LICENSES
 }

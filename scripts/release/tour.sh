@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# tour.sh HELLO.wasm: follows the README's tour after its `coracle up`, on any system. It needs coracle, kubectl and curl.
+# tour.sh HELLO.wasm: follows the tour after its `coracle up`, on any system. It needs coracle, kubectl and curl.
 
 # shellcheck source=common
 . "$(dirname "$0")/common"

@@ -11,11 +11,11 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-const README: &str = include_str!("../../README.md");
+const TOUR: &str = include_str!("../../docs/start.md");
 
-/// Builds the tour's server, which is the README's first sample.
+/// Builds the tour's server, which is its first sample.
 fn directory_with_hello_wasm() -> TempDir {
-    let mut blocks = README.split("```");
+    let mut blocks = TOUR.split("```");
     let server = blocks.find_map(|block| block.strip_prefix("rust\n"));
     let directory = tempfile::tempdir().unwrap();
     let source = directory.path().join("hello.rs");

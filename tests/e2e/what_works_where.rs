@@ -1,4 +1,5 @@
-//! Runs every cell of `docs/reference/what-works-where.md`, and checks that page against the table.
+//! Runs every cell of "What works where" in `docs/reference/runtimes.md`, and checks that page
+//! against the table.
 //!
 //! Each column has one cluster, in which its cells run concurrently, each in its own namespace.
 
@@ -29,7 +30,7 @@ tests! {
 
 /// The argument that makes this program run one column.
 pub(crate) const COMMAND: &str = "run-column";
-const PAGE: &str = include_str!("../../docs/reference/what-works-where.md");
+const PAGE: &str = include_str!("../../docs/reference/runtimes.md");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Column {

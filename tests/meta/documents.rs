@@ -1,5 +1,5 @@
 //! The documents match the repository: limits equal their constants, links have targets, and the
-//! entry pages stay short.
+//! book has every page.
 
 use std::collections::BTreeSet;
 
@@ -103,7 +103,8 @@ fn the_documented_limits_equal_their_constants() {
 #[test]
 fn the_common_limits_fit_on_a_screen_and_equal_those_of_the_full_list() {
     let all = read("docs/reference/limits.md");
-    let common = read("docs/reference/common-limits.md");
+    let (_, rest) = all.split_once("## Common limits").unwrap();
+    let (common, all) = rest.split_once("\n## ").unwrap();
     assert!(common.lines().count() <= 25);
     for row in common.lines().filter(|line| line.starts_with('|')) {
         let cells: Vec<&str> = row.split(" | ").collect();
@@ -198,14 +199,6 @@ fn every_link_leads_to_a_file_and_a_heading() {
 }
 
 #[test]
-fn the_page_about_the_architecture_stays_short() {
-    assert!(
-        read("ARCHITECTURE.md").len() <= 16_000,
-        "move details from ARCHITECTURE.md to docs/design/"
-    );
-}
-
-#[test]
 fn the_book_has_every_page() {
     let summary = read("docs/SUMMARY.md");
     for page in files("md")
@@ -230,7 +223,6 @@ fn dependency_profile(path: &str) -> Vec<String> {
         .collect()
 }
 
-/// `scripts/build-times.sh profile` measures only the copy in the library guide.
 #[test]
 fn every_first_example_has_the_same_profile() {
     let measured = dependency_profile("docs/guides/library.md");

@@ -9,7 +9,7 @@ const POLICY: &str = "validatingadmissionpolicy/small";
 
 /// The example of the documentation.
 fn example() -> &'static str {
-    include_str!("../../docs/reference/policies.md")
+    include_str!("../../docs/reference/extensions.md")
         .split("```")
         .nth(1)
         .unwrap()

@@ -1,4 +1,4 @@
-//! The README's commands, with the binary that `cargo run` builds.
+//! The commands of the README and the tour, with the binary that `cargo run` builds.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ use crate::harness::kubectl::{CommandOutput, finish};
 use crate::tests;
 
 tests! {
-    the_curl_lines_of_the_readme_apply_and_delete_a_file: [Program("curl")],
+    the_curl_lines_of_the_tour_apply_and_delete_a_file: [Program("curl")],
 }
 
 const CONFIG: &str = include_str!("../../../examples/web/configmap.yaml");
@@ -59,14 +59,14 @@ impl Drop for Running {
     }
 }
 
-fn the_curl_lines_of_the_readme_apply_and_delete_a_file() {
+fn the_curl_lines_of_the_tour_apply_and_delete_a_file() {
     let cluster = Running::up();
     let web = format!("{CONFIG}---\n{DEPLOYMENT}").replace("express-api", "shop");
     std::fs::write(cluster.home.path().join("web.yaml"), web).unwrap();
-    let block = include_str!("../../../README.md")
+    let block = include_str!("../../../docs/start.md")
         .split("```")
         .find(|block| block.contains("/coracle/v1/apply?"));
-    let lines = block.expect("the README has the lines").lines().skip(1);
+    let lines = block.expect("the tour has the lines").lines().skip(1);
     let (commands, printed): (Vec<&str>, Vec<&str>) =
         lines.partition(|line| line.starts_with(['$', ' ']));
     let script = commands

@@ -1,4 +1,4 @@
-//! The programs of `docs/reference/guests`, built by their own toolchains and run as pods.
+//! The programs of `docs/reference/guests.md`, built by their own toolchains and run as pods.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -100,13 +100,13 @@ fn the_built_in_module_is_a_build_of_its_source() {
     );
 }
 
-/// Checks that a page shows an example's source, builds the example, and creates its pod.
-fn launch(cluster: &User, page: &str, source: &str) {
+/// Checks that the page shows an example's source, builds the example, and creates its pod.
+fn launch(cluster: &User, source: &str) {
     let read = |path: String| std::fs::read_to_string(path).expect("the file is in the repository");
-    let shown = read(format!("{TOP}/docs/reference/guests/{page}.md"));
+    let shown = read(format!("{TOP}/docs/reference/guests.md"));
     assert!(
         shown.contains(&read(format!("{TOP}/examples/guests/hello/{source}"))),
-        "{page}.md differs from {source}"
+        "guests.md differs from {source}"
     );
     let (name, _) = source.split_once('/').expect("an example has a directory");
     let file = cluster.path("hello.wasm");
@@ -146,20 +146,20 @@ fn check_served(cluster: &User, name: &str, language: &str) {
 
 fn a_program_in_c_is_served() {
     let cluster = Embedded::up();
-    launch(&cluster, "c", "c/main.c");
+    launch(&cluster, "c/main.c");
     check_served(&cluster, "c", "C");
 }
 
 fn a_program_in_zig_is_served() {
     let cluster = Embedded::up();
-    launch(&cluster, "zig", "zig/main.zig");
+    launch(&cluster, "zig/main.zig");
     check_served(&cluster, "zig", "zig");
 }
 
 fn programs_in_rust_are_served() {
     let cluster = Embedded::up();
-    launch(&cluster, "rust", "rust-net/main.rs");
-    launch(&cluster, "rust", "rust-http/src/lib.rs");
+    launch(&cluster, "rust-net/main.rs");
+    launch(&cluster, "rust-http/src/lib.rs");
     check_served(&cluster, "rust-net", "Rust");
     check_served(&cluster, "rust-http", "Rust");
 }
@@ -168,13 +168,13 @@ fn programs_in_rust_are_served() {
 /// exits.
 fn a_program_in_go_is_served() {
     let cluster = Cluster::up();
-    launch(&cluster, "go", "go/main.go");
+    launch(&cluster, "go/main.go");
     check_served(&cluster, "go", "Go");
 }
 
 fn a_program_in_python_says_that_it_compiles_and_is_served() {
     let cluster = Cluster::up();
-    launch(&cluster, "python", "python/app.py");
+    launch(&cluster, "python/app.py");
     let waits = |pod: &Value| {
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "Compiling"
     };

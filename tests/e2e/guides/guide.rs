@@ -12,7 +12,7 @@ use crate::tests;
 
 tests! {
     a_beginner_deploys_breaks_and_heals_an_application: [CurrentKubectl],
-    the_program_of_the_readme_answers_after_the_commands_of_the_readme: [Kubectl, WasmTargets],
+    the_program_of_the_tour_answers_after_its_commands: [Kubectl, WasmTargets],
 }
 
 const DEPLOYMENT: &str = include_str!("../../../examples/web/deployment.yaml");
@@ -37,11 +37,11 @@ fn a_beginner_deploys_breaks_and_heals_an_application() {
     a_wrong_password_loops_and_the_right_one_heals(&cluster);
 }
 
-fn the_program_of_the_readme_answers_after_the_commands_of_the_readme() {
-    let readme = include_str!("../../../README.md");
-    let (_, section) = readme
-        .split_once("### Bring your own program")
-        .expect("the README has the section");
+fn the_program_of_the_tour_answers_after_its_commands() {
+    let tour = include_str!("../../../docs/start.md");
+    let (_, section) = tour
+        .split_once("## Bring your own program")
+        .expect("the tour has the section");
     let block = |language: &str| {
         section
             .split("```")

@@ -19,7 +19,7 @@ tests! {
     the_first_tutorial_holds: [Namespaces, CurrentKubectl, Program("curl")],
     the_guide_to_three_laptops_holds: [Namespaces, Program("tc"), Program("curl"), WasmTargets, Members(3)],
     the_guide_from_source_to_a_service_holds: [Namespaces, Program("curl"), WasmTargets, Members(3)],
-    the_three_laptops_of_the_readme_serve_the_example: [Namespaces, Program("curl"), Members(3)],
+    the_three_laptops_of_the_tour_serve_the_example: [Namespaces, Program("curl"), Members(3)],
     the_guide_to_yaml_over_http_holds: [Namespaces, Program("curl")],
     the_guide_to_undoing_a_deletion_holds: [Namespaces],
     the_guide_to_compose_holds: [
@@ -295,10 +295,10 @@ fn the_guide_from_source_to_a_service_holds() {
     );
 }
 
-fn the_three_laptops_of_the_readme_serve_the_example() {
-    let mut blocks = include_str!("../../../README.md").split("```");
+fn the_three_laptops_of_the_tour_serve_the_example() {
+    let mut blocks = include_str!("../../../docs/start.md").split("```");
     let block = blocks.find(|block| block.contains("desk$ ")).unwrap();
-    // The README shows no output, so any will do, except from the last command.
+    // The tour shows no output, so any will do, except from the last command.
     let commands: Vec<&str> = block.lines().skip(1).collect();
     let session = commands.join("\n...\n") + "\nHello from express-api v1...";
 

@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     /// Starts a program without waiting for it. It has a user's defaults, except for those that
-    /// tests cannot share. `tests/README.md` lists them.
+    /// tests cannot share. `docs/design/testing.md` lists them.
     #[track_caller]
     pub(crate) fn begin(&mut self, mut command: Command, arguments: &[&str]) {
         assert!(self.process.is_none(), "the cluster is already running");

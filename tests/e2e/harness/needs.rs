@@ -13,7 +13,7 @@ use super::names::unique;
 use super::{MemoryCgroup, address, docker};
 
 const REDIRECTED: &str = "another cluster's rules redirect the connections to containers: stop that cluster, \
-                          or remove its leftovers as docs/reference/network.md says";
+                          or remove its leftovers as docs/reference/services.md says";
 
 /// A test's requirement on the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -20,7 +20,7 @@ finish() {
 
 begin
 # The example copies this file over the same one in postgres:17. If both dated from the same second,
-# that layer would be empty, and the build would fail (findings/docker-copy-without-effect.sh).
+# that layer would be empty, and Docker Engine 20.10.24 without BuildKit would fail the next COPY.
 touch -t 200001010000 root/bin/busybox
 finish busybox:musl
 

@@ -193,7 +193,7 @@ impl Session<'_> {
         Ok(Outcome::Succeeded)
     }
 
-    /// Adds a machine. A removed one follows "Joining again" in `docs/reference/members.md`.
+    /// Adds a machine. A removed one follows "Joining again" in `docs/operate/members.md`.
     pub(super) fn join(&mut self, step: Step, machine: usize) -> Result<Outcome> {
         self.start_all()?;
         let volumes = self.machines[machine].volumes();
