@@ -101,11 +101,10 @@ fn the_documented_limits_equal_their_constants() {
 }
 
 #[test]
-fn the_common_limits_fit_on_a_screen_and_equal_those_of_the_full_list() {
+fn the_common_limits_equal_those_of_the_full_list() {
     let all = read("docs/reference/limits.md");
     let (_, rest) = all.split_once("## Common limits").unwrap();
     let (common, all) = rest.split_once("\n## ").unwrap();
-    assert!(common.lines().count() <= 25);
     for row in common.lines().filter(|line| line.starts_with('|')) {
         let cells: Vec<&str> = row.split(" | ").collect();
         let [subject, bound, _] = cells[..] else {

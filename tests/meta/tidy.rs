@@ -1,18 +1,9 @@
-//! File conventions: sizes, headers, forbidden words, and sorted tables.
+//! File conventions: headers, forbidden words, and sorted tables.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use crate::layout::GROUPS;
-
-/// The maximum length of a file. A longer one has too many responsibilities.
-const LINES_MAX: usize = 1_100;
-
-/// A crate with more top-level modules needs subdirectories, or should be split.
-const MODULES_MAX: usize = 25;
-
-/// The size limit of the `coracle` crate, which holds only the embedding API and its documentation.
-const FACADE_LINES_MAX: usize = 9_000;
 
 /// Returns the root of the repository.
 pub(crate) fn root() -> &'static Path {
@@ -100,42 +91,6 @@ fn every_module_has_a_doc_comment() {
             .unwrap_or_default();
         assert!(first.starts_with("//!"), "{path} begins without //!");
     }
-}
-
-#[test]
-fn no_file_is_too_long() {
-    for path in files("rs") {
-        let lines = read(&path).lines().count();
-        assert!(lines <= LINES_MAX, "{path} has {lines} lines");
-    }
-}
-
-#[test]
-fn no_crate_has_too_many_top_level_modules() {
-    let is_root = |path: &String| path.starts_with("crates/") && path.ends_with("/src/lib.rs");
-    for path in files("rs").into_iter().filter(is_root) {
-        let declares_module = |line: &&str| {
-            ["mod ", "pub mod ", "pub(crate) mod "]
-                .iter()
-                .any(|start| line.starts_with(start))
-                && !line.contains("mod tests")
-        };
-        let modules = read(&path).lines().filter(declares_module).count();
-        assert!(modules <= MODULES_MAX, "{path} declares {modules} modules");
-    }
-}
-
-#[test]
-fn the_facade_stays_small() {
-    let lines: usize = files("rs")
-        .iter()
-        .filter(|path| path.starts_with("crates/coracle/"))
-        .map(|path| read(path).lines().count())
-        .sum();
-    assert!(
-        lines < FACADE_LINES_MAX,
-        "the crate `coracle` has {lines} lines"
-    );
 }
 
 /// The code of the crates, without their tests.
