@@ -1,5 +1,7 @@
 //! Measures a cluster in this process against its targets:
-//! `cargo bench -p coracle-benches [-- PART..]`.
+//! `cargo bench -p coracle-benches [-- PART.. [--baseline FILE]]`.
+//!
+//! `FILE` has the output of an earlier run, with whose figures the report then compares its own.
 //!
 //! Parts: definitions, jobs, calls, members (or members-idle, members-catch-up, members-failover),
 //! network (or network-proxy, network-dns, network-services), containers (or containers-start,
@@ -17,23 +19,23 @@
 //! only when they are named.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
-//! and runs only when it is named. The parts compare, compare-guests and dev measure two given
-//! binaries against each other, and run only when they are named. The part envtest measures a given binary
-//! against etcd with kube-apiserver, and runs only when it is named. The part scale runs only as
+//! and runs only when it is named. So does the part dev. The parts envtest and api-requests
+//! measure a given binary against etcd with kube-apiserver, and run only when they are named. The part scale runs only as
 //! the first argument, and has options of its own. Times are real, on this machine as it is now:
 //! the figures of a busy one are worse, the CPU times less so.
-//!
-//! The part api-requests is run like envtest, and api-watches, compare-databases and compare-writes
-//! like compare.
 
 use std::process::ExitCode;
 
-use coracle_benches::compare::envtest;
+use anyhow::Context as _;
 use coracle_benches::network::tunnel;
+use coracle_benches::peers::{api, envtest};
 use coracle_benches::{
-    Report, backup, calls, client, compare, containers, definitions, dev, jobs, languages, members,
+    Report, backup, calls, client, containers, definitions, dev, jobs, languages, members,
     mounts, network, plugins, scale, volumes, wasm,
 };
+
+/// The option that names the output of an earlier run.
+const BASELINE: &str = "--baseline";
 
 /// The same allocator as the `coracle` binary.
 #[global_allocator]
@@ -63,13 +65,24 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(parts: &[String]) -> anyhow::Result<()> {
+fn run(arguments: &[String]) -> anyhow::Result<()> {
+    let (parts, mut report) = match arguments {
+        [parts @ .., option, file] if option == BASELINE => {
+            let earlier =
+                std::fs::read_to_string(file).with_context(|| format!("cannot read {file}"))?;
+            (parts, Report::beside(&earlier))
+        }
+        parts => (parts, Report::default()),
+    };
+    anyhow::ensure!(
+        !parts.iter().any(|part| part == BASELINE),
+        "{BASELINE} takes a file, and must come last"
+    );
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
     let is_named = |part: &str| parts.iter().any(|name| name == part);
     let wanted = |part: &str| parts.is_empty() || is_named(part);
-    let mut report = Report::default();
     runtime.block_on(async {
         if wanted("jobs") {
             jobs::measure(&mut report).await?;
@@ -137,23 +150,8 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         if is_named("backup") {
             backup::measure(&mut report).await?;
         }
-        if is_named("compare") {
-            compare::measure(&mut report).await?;
-        }
-        if is_named("compare-guests") {
-            compare::guests::measure(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
-        }
-        if is_named("compare-databases") {
-            compare::volumes::memory(&mut report).await?;
-        }
-        if is_named("compare-writes") {
-            compare::volumes::writes(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
-        }
         if is_named("api-requests") {
-            compare::api::requests(&mut report).await?;
-        }
-        if is_named("api-watches") {
-            compare::api::watches(&mut report).await?;
+            api::requests(&mut report).await?;
         }
         if is_named("dev") {
             dev::measure(&mut report).await?;

@@ -1,16 +1,15 @@
 #!/usr/bin/env bash
-# bench-outside.sh [BASELINE]: measures the tests of a new crate that has the library guide's Cargo.toml and Cargo's default profile.
-# It builds that crate against this working tree and against the commit BASELINE (default: HEAD), and prints CPU seconds.
+# bench-outside.sh: measures the tests of a new crate that has the library guide's Cargo.toml and Cargo's default profile.
+# It builds that crate against this working tree, and prints CPU seconds.
 #
 #   CORACLE_BENCH_DIR      a directory that keeps the builds for the next run; by default a temporary one
 #   CORACLE_BENCH_ROUNDS   how often each test runs; a figure is the median (3)
-#   CORACLE_BENCH_PROFILE  1: adds the profile lines of docs/reference/testing.md to both crates
+#   CORACLE_BENCH_PROFILE  1: adds the profile lines of docs/reference/testing.md to the crate
 #
 # It needs Rust's target wasm32-wasip2. The first build takes about a quarter of an hour of CPU time.
 set -euo pipefail
 
 TOP=$(git -C "$(dirname "${BASH_SOURCE[0]}")" rev-parse --show-toplevel)
-BASELINE=$(git -C "$TOP" rev-parse --short "${1:-HEAD}")
 ROUNDS=${CORACLE_BENCH_ROUNDS:-3}
 WORK=${CORACLE_BENCH_DIR:-}
 if [ -z "$WORK" ]; then
@@ -20,7 +19,7 @@ fi
 mkdir -p "$WORK"
 cd "$WORK"
 unset RUSTC_WRAPPER
-# Both crates share their other dependencies. Debug information changes only the time of the build.
+# Debug information changes only the time of the build.
 export CARGO_TARGET_DIR=$PWD/target CARGO_PROFILE_DEV_DEBUG=0
 CACHE=$CARGO_TARGET_DIR/debug/coracle-code
 
@@ -53,15 +52,10 @@ sample() {
   seconds "$1" "$2"
 }
 
-# row TEST first|second: prints the medians of both builds, and their ratio.
+# row TEST first|second: prints the median.
 row() {
-  rm -f before.times after.times
-  for _ in $(seq "$ROUNDS"); do
-    sample "$before" "$1" "$2" >>before.times
-    sample "$after" "$1" "$2" >>after.times
-  done
-  awk -v name="$1, $2 run" -v before="$(median before.times)" -v after="$(median after.times)" 'BEGIN {
-    printf "%-33s %8.3f s %8.3f s %6.1f times as fast\n", name, before, after, before / after }'
+  for _ in $(seq "$ROUNDS"); do sample "$program" "$1" "$2"; done >samples
+  printf '%-33s %8.3f s\n' "$1, $2 run" "$(median samples)"
 }
 
 export LC_ALL=C
@@ -69,12 +63,9 @@ cp -p "$TOP/rust-toolchain.toml" .
 block "$TOP/docs/start.md" rust >hello.new
 cmp -s hello.new hello.rs || { rustc --target wasm32-wasip2 -O --crate-name hello hello.new && mv hello.new hello.rs; } || exit
 [ chatty.wasm -nt "$TOP/benches/outside/chatty.rs" ] || rustc --target wasm32-wasip2 -O --edition 2024 "$TOP/benches/outside/chatty.rs"
-[ -d "$BASELINE" ] || git -C "$TOP" archive --prefix "$BASELINE/" "$BASELINE" | tar -x
-before=$(build before "$PWD/$BASELINE")
-after=$(build after "$TOP")
+program=$(build outside "$TOP")
 [ "$ROUNDS" -gt 0 ] || exit 0
 
-printf '%-33s %10s %10s\n' 'CPU time' "$BASELINE" 'this tree'
 row idle_hour first
 row hello_on_one second
 row hello_on_three second

@@ -1,5 +1,5 @@
-//! How long the tour's server takes from a finished build to its first response: with
-//! `coracle dev` of one binary, and with `coracle run` of another.
+//! How long the tour's server takes from a finished build to its first response, with
+//! `coracle run` and with `coracle dev`.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -24,15 +24,14 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let measured = program::named(program::MEASURED)?;
-    let baseline = program::named("CORACLE_BENCH_BASELINE")?;
     let directory = tempfile::tempdir()?;
     let versions = build(directory.path())?;
 
     let home = tempfile::tempdir()?;
-    let node = Node::up(&baseline, home.path(), &[]).await?;
+    let node = Node::up(&measured, home.path(), &[]).await?;
     let run = with_run(&node, &versions).await?;
     drop(node);
-    report.time("`coracle run` again, of the baseline", run, Target::None);
+    report.time("`coracle run` again", run, Target::None);
 
     let home = tempfile::tempdir()?;
     let node = Node::up(&measured, home.path(), &[]).await?;
@@ -47,8 +46,6 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         ("`coracle dev` on its temporary cluster", temporary),
     ] {
         report.time(what, time, Target::None);
-        let ratio = run.div_duration_f64(time);
-        report.figure("  times as fast", ratio, "x", Target::AtLeast(3.0));
     }
     Ok(())
 }

@@ -6,7 +6,6 @@
 pub mod backup;
 pub mod calls;
 pub mod client;
-pub mod compare;
 pub mod containers;
 pub mod definitions;
 pub mod dev;
@@ -15,6 +14,7 @@ pub mod languages;
 pub mod members;
 pub mod mounts;
 pub mod network;
+pub mod peers;
 pub mod plugins;
 pub mod scale;
 pub mod volumes;

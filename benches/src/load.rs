@@ -1,6 +1,5 @@
 //! A write load generator that records latencies. Each client has its own connection.
 
-use std::io::BufRead as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -214,19 +213,6 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Waits for a number of events without decoding them.
-    pub(crate) async fn skip(&mut self, mut events: usize) -> anyhow::Result<()> {
-        while events > 0 {
-            let length = (&self.read[..]).skip_until(b'\n')?;
-            if self.read.split_to(length).ends_with(b"\n") {
-                events -= 1;
-            } else {
-                self.receive().await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Returns the object of the next event.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Value> {
         loop {

@@ -297,7 +297,7 @@ pub async fn writes(report: &mut Report) -> anyhow::Result<()> {
         leader_known_to(&members[0].api).await
     })
     .await?;
-    let etcd = crate::compare::etcd::three(directory.path()).await?;
+    let etcd = crate::peers::etcd::three(directory.path()).await?;
     for (clients, writes) in [(1, 200), (64, 3_000)] {
         let mut ours = Vec::new();
         let mut theirs = Vec::new();

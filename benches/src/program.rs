@@ -1,5 +1,5 @@
-//! Runs a given `coracle` binary as a cluster, so that a released binary can be measured and two
-//! versions can be compared. It needs kubectl.
+//! Runs a given `coracle` binary as a cluster, so that a released binary can be measured. It
+//! needs kubectl.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};

@@ -20,9 +20,30 @@ pub enum Target {
 pub struct Report {
     met: usize,
     missed: usize,
+    /// The lines of an earlier run that no figure has been compared with yet.
+    baseline: Vec<String>,
 }
 
 impl Report {
+    /// A report that compares each figure with the same one in the output of an earlier run.
+    pub fn beside(earlier: &str) -> Self {
+        Self {
+            baseline: earlier.lines().map(str::to_owned).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Takes the earlier run's next figure with this label. Labels such as "ratio" repeat.
+    fn take_earlier(&mut self, label: &str) -> Option<f64> {
+        let mut lines = self.baseline.iter().enumerate();
+        let (index, figure) = lines.find_map(|(index, line)| {
+            let figure = line.strip_prefix(label)?.split_whitespace().next()?;
+            Some((index, figure.parse().ok()?))
+        })?;
+        self.baseline.remove(index);
+        Some(figure)
+    }
+
     /// Prints a figure with its unit.
     #[expect(clippy::print_stdout, reason = "a bench prints its figures")]
     pub fn figure(&mut self, what: &str, value: f64, unit: &str, target: Target) {
@@ -38,7 +59,12 @@ impl Report {
         };
         self.met += usize::from(met == Some(true));
         self.missed += usize::from(met == Some(false));
-        println!("{what:<72} {value:>10.2} {unit:<6} {wanted:<24} {verdict}");
+        let label = format!("{what:<72} ");
+        let compared = self
+            .take_earlier(&label)
+            .map(|earlier| format!(" {:.2} times the baseline's {earlier:.2}", value / earlier))
+            .unwrap_or_default();
+        println!("{label}{value:>10.2} {unit:<6} {wanted:<24} {verdict:<6}{compared}");
     }
 
     /// Prints a duration in milliseconds.
@@ -126,19 +152,10 @@ pub(crate) fn process_cpu(pid: u32) -> anyhow::Result<Duration> {
 
 /// The resident bytes of another process.
 pub(crate) fn process_memory(pid: u32) -> anyhow::Result<u64> {
-    status_bytes(pid, "VmRSS:")
-}
-
-/// The same without mapped files, whose pages the kernel may drop at any time.
-pub(crate) fn anonymous_memory(pid: u32) -> anyhow::Result<u64> {
-    status_bytes(pid, "RssAnon:")
-}
-
-fn status_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status
         .lines()
-        .find_map(|line| line.strip_prefix(field))
+        .find_map(|line| line.strip_prefix("VmRSS:"))
         .context("it runs")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }

@@ -17,8 +17,6 @@ mod full;
 mod members;
 mod worker;
 
-pub(crate) use fleet::Fleet;
-
 /// The argument that selects this bench.
 pub const ARGUMENT: &str = "scale";
 

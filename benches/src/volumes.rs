@@ -294,7 +294,7 @@ async fn commits(report: &mut Report, members: &[Node], directory: &Path) -> any
         services.push(sql_service(members, number).await?);
     }
     services.rotate_left(writer(members).await?);
-    let etcd = crate::compare::etcd::three(directory).await?;
+    let etcd = crate::peers::etcd::three(directory).await?;
     for round in &ROUNDS {
         let mut near = Total::default();
         let mut far = Total::default();

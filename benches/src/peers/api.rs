@@ -1,12 +1,10 @@
-//! Measures the CPU time of the Kubernetes API on disk: requests beside kube-apiserver with etcd,
-//! and watches beside an earlier binary. The two sides take turns.
+//! Measures the CPU time of the Kubernetes API on disk, beside kube-apiserver with etcd. The two
+//! sides take turns.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use futures_util::future::try_join_all;
 
-use super::START_REST;
 use super::envtest::{self, Servers, Usage};
 use crate::load::{self, Api, ApiConnection, Load, Writes};
 use crate::program::{self, Node};
@@ -15,14 +13,15 @@ use crate::rounds::Rounds;
 use crate::{Report, Target};
 
 const ROUNDS: usize = 5;
+const PATCH: &str = r#"{"data":{"number":"0"}}"#;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 /// The requests in the life of one ConfigMap.
 const REQUESTS_PER_OBJECT: usize = 5;
 /// The ConfigMaps of one round. Coracle needs more, because CPU time is counted in ticks of 10 ms.
 const OBJECTS: usize = 1000;
 const PEER_OBJECTS: usize = 192;
-const WATCHERS: usize = 100;
-const CHANGES: usize = 300;
+/// How long the peer gets to finish starting.
+const START_REST: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Measures requests with 32 clients and with one.
@@ -44,27 +43,6 @@ pub async fn requests(report: &mut Report) -> Result<()> {
         let what = format!("create, get, update, patch or delete, {clients} at a time");
         sides.report(report, &what, "kube-apiserver with etcd", target);
     }
-    Ok(())
-}
-
-/// Measures changes that many clients watch.
-pub async fn watches(report: &mut Report) -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let node = Node::up(&program::named(program::MEASURED)?, dir.path(), &[]).await?;
-    let baseline_dir = tempfile::tempdir()?;
-    let baseline = program::named("CORACLE_BENCH_BASELINE")?;
-    let baseline = Node::up(&baseline, baseline_dir.path(), &[]).await?;
-    tokio::time::sleep(START_REST).await;
-    let mut sides = Sides::default();
-    for round in 0..ROUNDS {
-        let name = format!("watched-{round}");
-        let own = change_micros(&node, &name).await?;
-        let other = change_micros(&baseline, &name).await?;
-        sides.own.micros.push(own);
-        sides.other.micros.push(other);
-    }
-    let what = format!("one of {CHANGES} changes with {WATCHERS} watchers");
-    sides.report(report, &what, "the baseline", 1.5);
     Ok(())
 }
 
@@ -99,33 +77,6 @@ async fn request_micros(api: &Api, pids: &[u32], clients: usize, objects: usize)
     Ok(cpu_micros(pids, work).await? / (objects * REQUESTS_PER_OBJECT) as f64)
 }
 
-async fn change_micros(node: &Node, name: &str) -> Result<f64> {
-    let mut writer = node.api.connect().await?;
-    writer.create(name).await?;
-    let mut watches = Vec::new();
-    for _ in 0..WATCHERS {
-        let mut watch = node.api.watch(CONFIG_MAPS, Some(name)).await?;
-        watch.skip(1).await?;
-        watches.push(watch);
-    }
-    let readers = watches
-        .into_iter()
-        .map(|mut watch| tokio::spawn(async move { watch.skip(CHANGES).await.map(|()| watch) }));
-    let readers = try_join_all(readers);
-    let work = async {
-        let path = format!("{CONFIG_MAPS}/{name}");
-        for number in 0..CHANGES {
-            writer.text("PATCH", &path, patch(number)).await?;
-        }
-        readers.await?.into_iter().collect::<Result<Vec<_>>>()
-    };
-    Ok(cpu_micros(&[node.pid()], work).await? / CHANGES as f64)
-}
-
-fn patch(number: usize) -> String {
-    format!(r#"{{"data":{{"number":"{number}"}}}}"#)
-}
-
 /// A load that creates, gets, updates, patches and deletes a ConfigMap in place of each write.
 #[derive(Clone)]
 struct LifeCycle<T>(T);
@@ -146,7 +97,7 @@ impl Writes for LifeCycle<ApiConnection> {
         let stored = connection.text("GET", &path, String::new()).await?;
         let updated = str::from_utf8(&stored)?.replacen(r#""value":"x"#, r#""value":"y"#, 1);
         connection.text("PUT", &path, updated).await?;
-        connection.text("PATCH", &path, patch(0)).await?;
+        connection.text("PATCH", &path, PATCH.to_owned()).await?;
         connection.text("DELETE", &path, String::new()).await?;
         Ok(())
     }
