@@ -30,8 +30,8 @@ use anyhow::Context as _;
 use coracle_benches::network::tunnel;
 use coracle_benches::peers::{api, envtest};
 use coracle_benches::{
-    Report, backup, calls, client, containers, definitions, dev, jobs, languages, members,
-    mounts, network, plugins, scale, volumes, wasm,
+    Report, backup, calls, client, containers, definitions, dev, jobs, languages, members, mounts,
+    network, plugins, scale, volumes, wasm,
 };
 
 /// The option that names the output of an earlier run.

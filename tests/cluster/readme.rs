@@ -1,4 +1,5 @@
-//! The samples of the guides to the library. Each is a file here, so it compiles and runs.
+//! The samples of the guides to the library, and the manifests of the reference. Each sample is a
+//! file here, so it compiles and runs.
 
 #[expect(clippy::print_stdout, reason = "the sample prints its result")]
 mod plugin;
@@ -9,6 +10,7 @@ mod test;
 
 use std::process::Command;
 
+use coracle::{Cluster, ClusterClock};
 use tempfile::TempDir;
 
 const TOUR: &str = include_str!("../../docs/start.md");
@@ -63,4 +65,24 @@ fn the_embedding_guide_has_the_synchronous_host_word_for_word() {
     let (_header, rest) = file.split_once("\n\n").unwrap();
     let (program, _test) = rest.split_once("\n#[test]").unwrap();
     assert!(include_str!("../../docs/guides/embedding.md").contains(program));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_server_accepts_every_manifest_of_the_reference() {
+    let builder = Cluster::builder().clock(ClusterClock::Virtual);
+    let cluster = builder.start().await.unwrap();
+    let shop = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}";
+    cluster.apply(shop).await.unwrap();
+    let mut applied = 0;
+    let reference = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference");
+    for entry in std::fs::read_dir(reference).unwrap() {
+        let page = std::fs::read_to_string(entry.unwrap().path()).unwrap();
+        let blocks = page.split("```").filter_map(|it| it.strip_prefix("yaml\n"));
+        for manifest in blocks.filter(|block| block.starts_with("apiVersion:")) {
+            let result = cluster.apply(manifest).await;
+            result.unwrap_or_else(|error| panic!("{error}\n{manifest}"));
+            applied += 1;
+        }
+    }
+    assert!(applied > 5, "the test found only {applied} manifests");
 }

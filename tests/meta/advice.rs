@@ -242,7 +242,7 @@ fn filled(command: &str, sample: &str) -> String {
 }
 
 /// Parses a command. It may lack values, which only the user knows, but no flag.
-fn parse(command: &str) -> Result<(), clap::Error> {
+pub(crate) fn parse(command: &str) -> Result<(), clap::Error> {
     let words = shlex::split(command).expect("a shell can read the command");
     let Err(error) = coracle_cli::parser().try_get_matches_from(words) else {
         return Ok(());

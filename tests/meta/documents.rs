@@ -1,5 +1,5 @@
-//! The documents match the repository: limits equal their constants, links have targets, and the
-//! book has every page.
+//! The documents match the repository: limits equal their constants, links have targets, commands
+//! are valid, and the book has every page.
 
 use std::collections::BTreeSet;
 
@@ -195,6 +195,35 @@ fn every_link_leads_to_a_file_and_a_heading() {
         "links without a target:\n{}",
         broken.join("\n")
     );
+}
+
+/// The `coracle` commands of a page's console blocks, without what only a shell reads.
+fn commands(page: &str) -> Vec<String> {
+    let blocks = page.split("```").filter(|it| it.starts_with("console"));
+    let sessions = blocks.collect::<String>().replace("\\\n", " ");
+    let command = |line: &str| {
+        let (_machine, rest) = line.split_once("$ coracle ")?;
+        let ends = [" |", " >", " 2>", " &", " #", " <"];
+        let end = ends.iter().filter_map(|end| rest.find(end)).min();
+        Some(format!("coracle {}", &rest[..end.unwrap_or(rest.len())]))
+    };
+    sessions.lines().filter_map(command).collect()
+}
+
+#[test]
+fn the_parser_accepts_every_command_of_the_manual() {
+    let mut parsed = 0;
+    let mut wrong = Vec::new();
+    for page in files("md") {
+        for command in commands(&read(&page)) {
+            parsed += 1;
+            if let Err(error) = crate::advice::parse(&command.replace("ADDRESS", "192.0.2.1")) {
+                wrong.push(format!("{page}: {command}\n{error}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(parsed > 100, "the test found only {parsed} commands");
 }
 
 #[test]
