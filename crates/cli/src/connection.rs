@@ -183,7 +183,7 @@ pub(crate) fn default_namespace(selector: &ClusterSelector) -> Result<String> {
     let file = selector.kubeconfig.as_deref();
     let namespace = match selector.data_dir.as_deref() {
         Some(directory) => kubeconfig::namespace_for(file, &Owner::new(Some(directory))),
-        None => kubeconfig::namespace(&kubeconfig::path(file)?)?,
+        None => kubeconfig::namespace(&kubeconfig::Files::select(file)?)?,
     };
     Ok(namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.into()))
 }
@@ -207,7 +207,7 @@ fn user_context(selector: &ClusterSelector) -> Result<Option<UserContext>> {
     if selector.data_dir.is_some() {
         return Ok(None);
     }
-    kubeconfig::user_context(&kubeconfig::path(selector.kubeconfig.as_deref())?)
+    kubeconfig::user_context(&kubeconfig::Files::select(selector.kubeconfig.as_deref())?)
 }
 
 /// Returns the entry's own server, followed by the other members.
@@ -242,10 +242,9 @@ fn no_cluster<T>(selector: &ClusterSelector) -> Result<T> {
             data_dir.display()
         );
     }
-    let path = kubeconfig::path(selector.kubeconfig.as_deref())?;
+    let files = kubeconfig::Files::select(selector.kubeconfig.as_deref())?;
     bail!(
-        "{} has no context {:?}; start a cluster with `coracle up`",
-        path.display(),
+        "{files} has no context {:?}; start a cluster with `coracle up`",
         kubeconfig::CONTEXT
     )
 }
@@ -256,8 +255,8 @@ pub(crate) async fn known_entry(selector: &ClusterSelector) -> Result<Option<Ent
     if let Some(data_dir) = &selector.data_dir {
         return entry_of(data_dir);
     }
-    let path = kubeconfig::path(selector.kubeconfig.as_deref())?;
-    let context = kubeconfig::find(&path)?.into_iter().next();
+    let files = kubeconfig::Files::select(selector.kubeconfig.as_deref())?;
+    let context = kubeconfig::find(&files)?.into_iter().next();
     // The context may be missing or stale while a cluster runs in the default data directory.
     if selector.kubeconfig.is_none()
         && let Ok(data_dir) = default_data_dir()
@@ -273,7 +272,7 @@ pub(crate) async fn known_entry(selector: &ClusterSelector) -> Result<Option<Ent
         if is_other && !responds && Connection::to(&here)?.is_alive().await {
             let explanation = match &context {
                 Some((name, _)) => format!("the context {name:?} is not responding"),
-                None => format!("{} has no Coracle context", path.display()),
+                None => format!("{files} has no Coracle context"),
             };
             note(&format!(
                 "{explanation}: using the cluster in {}, at {}",

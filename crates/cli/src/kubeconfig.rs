@@ -4,6 +4,7 @@
 //! A context is owned by a data directory, or by a process for an in-memory cluster. A second
 //! cluster therefore gets its own context, and never takes over that of the first.
 
+mod files;
 mod user;
 
 use std::fs;
@@ -23,8 +24,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::output::Destination;
-use crate::{caller, server_file};
+use crate::server_file;
 
+pub(crate) use files::Files;
 pub(crate) use user::{UserContext, user_context};
 
 /// The default name of the cluster, user and context, unless another cluster already uses it.
@@ -160,21 +162,6 @@ impl Context {
             servers: process.servers.clone(),
             ..self.entry.clone()
         })
-    }
-}
-
-/// Returns the kubeconfig's path: `named`, the first entry of $KUBECONFIG, or ~/.kube/config. Under
-/// `sudo`, `~` is the invoking user's home.
-pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
-    let first = |paths| std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty());
-    match named
-        .map(Path::to_owned)
-        .or_else(|| std::env::var_os("KUBECONFIG").and_then(first))
-    {
-        Some(path) => Ok(path),
-        None => Ok(caller::home()
-            .context("this user has no home directory; specify a file with --kubeconfig")?
-            .join(".kube/config")),
     }
 }
 
@@ -380,32 +367,34 @@ impl Drop for Lock {
 /// Writes the entry of a starting cluster under a name that no other cluster uses. It becomes the
 /// current context if there is none, or if the current one belongs to a Coracle cluster that is not
 /// running.
-pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written> {
-    let _lock = Lock::take(path)?;
-    let mut config = read(path)?;
-    let context = name_for(&config, entry, owner)?;
-    let current = current_context(&config).to_owned();
+pub(crate) fn write(files: &Files, entry: &Entry, owner: &Owner) -> Result<Written> {
+    files.edit(|config| add_context(config, entry, owner))
+}
+
+fn add_context(config: &mut Map<String, Value>, entry: &Entry, owner: &Owner) -> Result<Written> {
+    let context = name_for(config, entry, owner)?;
+    let current = current_context(config).to_owned();
     // Another user's cluster cannot be inspected, but it cannot be running if this one has its
     // address.
     let is_displaced = |name: &str| {
-        entry_in(&config, name)
+        entry_in(config, name)
             .is_some_and(|other| other.server == entry.server && !other.is_same(entry))
     };
     let is_idle = |name: &str| {
-        owner_of(&config, name)
+        owner_of(config, name)
             .is_some_and(|owner| !owner.is_running().unwrap_or_else(|| !is_displaced(name)))
     };
-    let mut replaced = replaced_by(&config, &context);
+    let mut replaced = replaced_by(config, &context);
     if current != context && (current.is_empty() || is_idle(&current)) {
         replaced = Some(current.clone()).filter(|current| !current.is_empty());
         config.insert("current-context".into(), context.as_str().into());
     }
     // A new cluster does not have the namespace of the one whose name it takes over.
-    if owner_of(&config, &context).is_some_and(|former| former != *owner)
-        && entry_in(&config, &context)
+    if owner_of(config, &context).is_some_and(|former| former != *owner)
+        && entry_in(config, &context)
             .is_none_or(|former| former.ca_certificate != entry.ca_certificate)
     {
-        put(&mut config, &context, "contexts", "context", None)?;
+        put(config, &context, "contexts", "context", None)?;
     }
     let servers = if entry.servers.is_empty() {
         vec![entry.server.clone()]
@@ -418,37 +407,38 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
         servers,
     };
     put_entry(
-        &mut config,
+        config,
         &context,
         entry,
         Some(owner),
         Some(&process),
         replaced.as_deref(),
     )?;
-    save(path, &config)?;
-    let current = Some(current_context(&config).to_owned()).filter(|current| *current != context);
+    let current = Some(current_context(config).to_owned()).filter(|current| *current != context);
     Ok(Written { context, current })
 }
 
 /// Updates the entry of a known context and keeps its owner.
-pub(crate) fn update(path: &Path, context: &str, entry: &Entry) -> Result<()> {
-    let _lock = Lock::take(path)?;
-    let mut config = read(path)?;
-    let owner = owner_of(&config, context);
-    let replaced = replaced_by(&config, context);
-    let process = process_of(&config, context);
+pub(crate) fn update(files: &Files, context: &str, entry: &Entry) -> Result<()> {
+    files.edit(|config| update_context(config, context, entry))
+}
+
+fn update_context(config: &mut Map<String, Value>, context: &str, entry: &Entry) -> Result<()> {
+    let owner = owner_of(config, context);
+    let replaced = replaced_by(config, context);
+    let process = process_of(config, context);
     put_entry(
-        &mut config,
+        config,
         context,
         entry,
         owner.as_ref(),
         process.as_ref(),
         replaced.as_deref(),
     )?;
-    if current_context(&config).is_empty() {
+    if current_context(config).is_empty() {
         config.insert("current-context".into(), context.into());
     }
-    save(path, &config)
+    Ok(())
 }
 
 fn put_entry(
@@ -598,32 +588,27 @@ pub(crate) fn write_new(
 
 /// Removes a context. If it was current, the previously current context is restored, provided that
 /// it still exists.
-pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
-    if !path.exists() {
-        return Ok(());
+pub(crate) fn remove(files: &Files, context: &str) -> Result<()> {
+    files.edit(|config| remove_context(config, context))
+}
+
+fn remove_context(config: &mut Map<String, Value>, context: &str) -> Result<()> {
+    let replaced = replaced_by(config, context);
+    for (list, field) in files::LISTS {
+        put(config, context, list, field, None)?;
     }
-    let _lock = Lock::take(path)?;
-    let mut config = read(path)?;
-    let replaced = replaced_by(&config, context);
-    for (list, field) in [
-        ("clusters", "cluster"),
-        ("users", "user"),
-        ("contexts", "context"),
-    ] {
-        put(&mut config, context, list, field, None)?;
-    }
-    if current_context(&config) == context {
+    if current_context(config) == context {
         let before =
-            replaced.filter(|replaced| names(&config, "contexts").contains(&replaced.as_str()));
+            replaced.filter(|replaced| names(config, "contexts").contains(&replaced.as_str()));
         config.insert("current-context".into(), before.unwrap_or_default().into());
     }
-    save(path, &config)
+    Ok(())
 }
 
 /// Returns the contexts of Coracle clusters. The current context comes first, then `coracle`, then
 /// the rest.
-pub(crate) fn contexts(path: &Path) -> Result<Vec<Context>> {
-    let config = read(path)?;
+pub(crate) fn contexts(files: &Files) -> Result<Vec<Context>> {
+    let config = files.read()?;
     let current = current_context(&config);
     let is_ours = |name: &&str| *name == CONTEXT || owner_of(&config, name).is_some();
     let mut ours: Vec<&str> = names(&config, "contexts")
@@ -645,17 +630,17 @@ pub(crate) fn contexts(path: &Path) -> Result<Vec<Context>> {
 }
 
 /// The names and entries of [`contexts`].
-pub(crate) fn find(path: &Path) -> Result<Vec<(String, Entry)>> {
-    Ok(contexts(path)?
+pub(crate) fn find(files: &Files) -> Result<Vec<(String, Entry)>> {
+    Ok(contexts(files)?
         .into_iter()
         .map(|context| (context.name, context.entry))
         .collect())
 }
 
 /// Returns the namespace for the cluster that commands use, if its context names one.
-pub(crate) fn namespace(path: &Path) -> Result<Option<String>> {
-    let config = read(path)?;
-    let found = find(path)?;
+pub(crate) fn namespace(files: &Files) -> Result<Option<String>> {
+    let config = files.read()?;
+    let found = find(files)?;
     let context = match found.first() {
         Some((name, _)) if !user::is_selected(&config) => name.as_str(),
         _ => CONTEXT,
@@ -666,7 +651,7 @@ pub(crate) fn namespace(path: &Path) -> Result<Option<String>> {
 /// Like [`namespace`], but for the cluster of an owner. Such a cluster is reached without the file,
 /// so one that cannot be read names no namespace.
 pub(crate) fn namespace_for(file: Option<&Path>, owner: &Owner) -> Option<String> {
-    let config = read(&path(file).ok()?).ok()?;
+    let config = Files::select(file).ok()?.read().ok()?;
     let mut contexts = names(&config, "contexts").into_iter();
     let context = contexts.find(|name| owner_of(&config, name).as_ref() == Some(owner))?;
     namespace_in_cluster(&config, context)
@@ -682,8 +667,10 @@ fn namespace_in_cluster(config: &Map<String, Value>, context: &str) -> Option<St
 }
 
 /// Returns whether the user has given a context a namespace.
-pub(crate) fn has_namespace(path: &Path, context: &str) -> bool {
-    read(path).is_ok_and(|config| namespace_of(&config, context).is_some())
+pub(crate) fn has_namespace(files: &Files, context: &str) -> bool {
+    files
+        .read()
+        .is_ok_and(|config| namespace_of(&config, context).is_some())
 }
 
 fn namespace_of(config: &Map<String, Value>, context: &str) -> Option<String> {
@@ -693,17 +680,16 @@ fn namespace_of(config: &Map<String, Value>, context: &str) -> Option<String> {
 
 /// Returns the name of the context that leads to the entry's cluster through any member, or
 /// `coracle` if there is none yet.
-pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {
+pub(crate) fn context_of(files: &Files, entry: &Entry) -> Result<String> {
     let is_same =
         |other: &Entry| other.ca_certificate == entry.ca_certificate && other.token == entry.token;
-    let contexts = find(path)?;
+    let contexts = find(files)?;
     if let Some((name, _)) = contexts.iter().find(|(_, other)| is_same(other)) {
         return Ok(name.clone());
     }
     if contexts.iter().any(|(name, _)| name == CONTEXT) {
         bail!(
-            "the context {CONTEXT:?} in {} belongs to another cluster; choose another file with --kubeconfig",
-            path.display()
+            "the context {CONTEXT:?} in {files} belongs to another cluster; choose another file with --kubeconfig"
         );
     }
     Ok(CONTEXT.into())
@@ -727,7 +713,7 @@ fn servers_of(cluster: &Value) -> Vec<String> {
     cluster.extension(SERVERS).unwrap_or_default()
 }
 
-fn read(path: &Path) -> Result<Map<String, Value>> {
+fn read_file(path: &Path) -> Result<Map<String, Value>> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),

@@ -55,7 +55,7 @@ impl Scope {
 }
 
 pub(crate) async fn run(down: Down) -> Result<()> {
-    let path = kubeconfig::path(down.selector.kubeconfig.as_deref())?;
+    let files = kubeconfig::Files::select(down.selector.kubeconfig.as_deref())?;
     let default = down
         .selector
         .data_dir
@@ -65,7 +65,7 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         data_dir,
         running,
         context,
-    } = resolve::resolve(&down, &path, &default)?;
+    } = resolve::resolve(&down, &files, &default)?;
     if down.all && running.is_none() {
         bail!("no member is running on this machine; run `coracle down --all` where one is");
     }
@@ -118,11 +118,12 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     }
     // The context is the only record of its namespace, which must still apply after the next start.
     let keeps_data = data_dir.is_some() && !down.delete_data;
-    let is_needed = |context: &str| keeps_data && kubeconfig::has_namespace(&path, context);
+    let is_needed = |context: &str| keeps_data && kubeconfig::has_namespace(&files, context);
     if let Some(context) = context.filter(|context| !is_needed(context)) {
+        let path = files.holding(Some(&context));
         full_disk::tolerate(
-            kubeconfig::remove(&path, &context),
-            &path,
+            kubeconfig::remove(&files, &context),
+            path,
             "The context was not removed.",
         )?;
     }

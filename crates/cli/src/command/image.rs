@@ -319,7 +319,12 @@ mod tests {
             token: "token".into(),
             servers: Vec::new(),
         };
-        kubeconfig::write(&path, &unreachable, &Owner::new(None)).unwrap();
+        kubeconfig::write(
+            &kubeconfig::Files::one(&path),
+            &unreachable,
+            &Owner::new(None),
+        )
+        .unwrap();
         assert!(try_connect(&selector).await.unwrap().is_some());
     }
 }

@@ -105,12 +105,12 @@ async fn replace(selector: &ClusterSelector, yes: bool) -> Result<()> {
 
 /// Updates the contexts that still have the old credentials.
 async fn update_contexts(selector: &ClusterSelector, old: &Entry, new: &Entry) -> Result<()> {
-    let path = kubeconfig::path(selector.kubeconfig.as_deref())?;
+    let files = kubeconfig::Files::select(selector.kubeconfig.as_deref())?;
     let stale = || -> Result<Vec<Context>> {
         let is_old = |context: &Context| {
             context.entry.ca_certificate == old.ca_certificate && context.entry.token == old.token
         };
-        Ok(kubeconfig::contexts(&path)?
+        Ok(kubeconfig::contexts(&files)?
             .into_iter()
             .filter(is_old)
             .collect())
@@ -131,7 +131,7 @@ async fn update_contexts(selector: &ClusterSelector, old: &Entry, new: &Entry) -
             token: new.token.clone(),
             ..entry
         };
-        kubeconfig::update(&path, &name, &entry)?;
+        kubeconfig::update(&files, &name, &entry)?;
     }
     Ok(())
 }

@@ -25,12 +25,12 @@ pub(crate) async fn run(args: Kubeconfig) -> Result<()> {
         print_line(kubeconfig::text_of(&entry).trim_end());
         return Ok(());
     }
-    let path = kubeconfig::path(args.selector.kubeconfig.as_deref())?;
-    let context = kubeconfig::context_of(&path, &entry)?;
-    kubeconfig::update(&path, &context, &entry)?;
+    let files = kubeconfig::Files::select(args.selector.kubeconfig.as_deref())?;
+    let context = kubeconfig::context_of(&files, &entry)?;
+    kubeconfig::update(&files, &context, &entry)?;
     print_line(&format!(
         "The context {context:?} in {} uses {}.",
-        path.display(),
+        files.holding(Some(&context)).display(),
         entry.server
     ));
     Ok(())

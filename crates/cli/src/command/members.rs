@@ -84,7 +84,7 @@ pub(crate) async fn run(members: Members) -> Result<()> {
 async fn switch_hint(stopped: u64, selector: &ClusterSelector) -> Option<String> {
     let cluster = connection::entry(selector).await.ok()?;
     let contexts =
-        kubeconfig::find(&kubeconfig::path(selector.kubeconfig.as_deref()).ok()?).ok()?;
+        kubeconfig::find(&kubeconfig::Files::select(selector.kubeconfig.as_deref()).ok()?).ok()?;
     let (context, entry) = contexts
         .into_iter()
         .find(|(_, entry)| entry.ca_certificate == cluster.ca_certificate)?;

@@ -21,7 +21,7 @@ use super::snapshot::schedule;
 use crate::args::HostNetwork;
 use crate::args::{Audit, ComposeOptions, Docker, Network, Up};
 use crate::connection::{self, Connection};
-use crate::kubeconfig::{self, Entry, Owner, Written};
+use crate::kubeconfig::{self, Entry, Files, Owner, Written};
 use crate::manifest::{self, Manifests};
 use crate::server_file::{self, SLOW_STOP, ServerLock};
 use crate::terminal::{interrupted, note, print_line};
@@ -46,8 +46,8 @@ pub(super) struct JoinArgs {
 struct Registration {
     /// The lock on the data directory's server file.
     lock: Option<ServerLock>,
-    /// The kubeconfig's path and the context's name, once they are written.
-    context: Option<(PathBuf, String)>,
+    /// The kubeconfig's files and the context's name, once they are written.
+    context: Option<(Files, String)>,
 }
 
 /// The default address of the API.
@@ -164,8 +164,8 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
     let Registration { lock, context } = registration;
     // An in-memory cluster cannot be restarted, so remove its context.
     let context = context.filter(|_| data_dir.is_none());
-    let removed = context.map_or(Ok(()), |(path, context)| {
-        kubeconfig::remove(&path, &context)
+    let removed = context.map_or(Ok(()), |(files, context)| {
+        kubeconfig::remove(&files, &context)
     });
     let failure = cluster.failure().map(str::to_owned);
     let stopped = stop(cluster).await;
@@ -434,14 +434,20 @@ fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
             .map_or(file.clone(), Path::to_owned)
     };
     let kubeconfigs = [up.selector.kubeconfig.as_deref(), None]
-        .map(|named| kubeconfig::path(named).ok().map(widened));
+        .into_iter()
+        .filter_map(|named| Files::select(named).ok())
+        .flat_map(|files| files.paths().to_vec())
+        .map(widened)
+        .collect::<Vec<_>>();
     let directories = [
         connection::default_data_dir().ok(),
         connection::key_dir(),
         crate::background::output_directory().ok(),
         super::simulate::code_cache(),
     ];
-    kubeconfigs.into_iter().chain(directories).flatten()
+    kubeconfigs
+        .into_iter()
+        .chain(directories.into_iter().flatten())
 }
 
 /// Adds Docker Engine and the routes to pods and Services.
@@ -567,13 +573,17 @@ async fn serve(
     if cli::is_worker(cluster) {
         return serve_as_worker(up, data_dir, cluster, interrupt).await;
     }
-    let path = kubeconfig::path(up.selector.kubeconfig.as_deref())?;
+    let files = Files::select(up.selector.kubeconfig.as_deref())?;
     let owner = Owner::new(data_dir);
     let advice = "An earlier context still works; without one, use `coracle kubeconfig --print --data-dir DIR`.";
-    let written = full_disk::tolerate(kubeconfig::write(&path, &entry, &owner), &path, advice)?;
+    let written = full_disk::tolerate(
+        kubeconfig::write(&files, &entry, &owner),
+        files.holding(None),
+        advice,
+    )?;
     registration.context = written
         .as_ref()
-        .map(|written| (path.clone(), written.context.clone()));
+        .map(|written| (files.clone(), written.context.clone()));
     print_line(&format!(
         "Coracle {} is serving Kubernetes at {}.",
         env!("CARGO_PKG_VERSION"),
@@ -612,7 +622,7 @@ async fn serve(
     }
     let stop = stop_signal(cluster, interrupt);
     let mut stop = std::pin::pin!(stop);
-    let following = follow_cluster(cluster, &path, written.clone(), &entry, &owner);
+    let following = follow_cluster(cluster, &files, written.clone(), &entry, &owner);
     let mut announcing =
         std::pin::pin!(async { _ = tokio::join!(announce::members(cluster), following) });
     let work = async {
@@ -630,7 +640,7 @@ async fn serve(
         if let Some(applied) = applied {
             progress::until_ready(&connection, &applied).await?;
         }
-        let kubectl = written.as_ref().map(|written| (up, &*path, written));
+        let kubectl = written.as_ref().map(|written| (up, written));
         if let Err(error) = print_access_hints(&connection, &entry.server, kubectl).await {
             note(&format!(
                 "Could not list the Services ({error}); `coracle status` shows them."
@@ -697,13 +707,14 @@ fn print_network(up: &Up, cluster: &Cluster) {
 
 /// Returns the command that stops this process and no other cluster on the machine.
 fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> String {
-    let file = kubeconfig::path(up.selector.kubeconfig.as_deref()).ok();
+    let files = Files::select(up.selector.kubeconfig.as_deref()).ok();
+    let context = written.map(|written| written.context.as_str());
     match (data_dir, written) {
         (None, None) => format!("kill {}", std::process::id()),
         _ => super::down::command(
             data_dir,
-            written.map(|written| written.context.as_str()),
-            file.as_deref(),
+            context,
+            files.as_ref().map(|files| files.holding(context)),
         ),
     }
 }
@@ -769,7 +780,7 @@ async fn startup_token(
 /// returns. If a full disk prevented writing the context, retries that first.
 async fn follow_cluster(
     cluster: &Cluster,
-    path: &Path,
+    files: &Files,
     mut written: Option<Written>,
     entry: &Entry,
     owner: &Owner,
@@ -779,12 +790,12 @@ async fn follow_cluster(
             break &written.context;
         }
         tokio::time::sleep(MEMBERS_INTERVAL).await;
-        written = kubeconfig::write(path, entry, owner).ok();
+        written = kubeconfig::write(files, entry, owner).ok();
     };
     let connection = Connection::in_process(cluster);
     // A context with a different token was edited by the user, so leave it alone.
     let ours = |token: &str| {
-        let contexts = kubeconfig::find(path).unwrap_or_default();
+        let contexts = kubeconfig::find(files).unwrap_or_default();
         contexts
             .into_iter()
             .find(|(name, ours)| name == context && ours.token == token)
@@ -799,7 +810,7 @@ async fn follow_cluster(
             && let Some(ours) = ours(&written_token)
         {
             match kubeconfig::update(
-                path,
+                files,
                 context,
                 &Entry {
                     ca_certificate,
@@ -822,7 +833,7 @@ async fn follow_cluster(
             let servers = super::members::servers(&members);
             if let Some(ours) = ours(&written_token).filter(|_| servers != known)
                 && kubeconfig::update(
-                    path,
+                    files,
                     context,
                     &Entry {
                         servers: servers.clone(),
@@ -961,20 +972,20 @@ pub(super) async fn print_addresses(
 async fn print_access_hints(
     connection: &Connection,
     server: &str,
-    kubectl: Option<(&Up, &Path, &Written)>,
+    kubectl: Option<(&Up, &Written)>,
 ) -> Result<()> {
     let services = connection.get("/api/v1/services").await?;
     for service in ObjectList(&services).items() {
         print_addresses(connection, connection::host_of(server), service).await?;
     }
-    let Some((up, path, Written { context, current })) = kubectl else {
+    let Some((up, Written { context, current })) = kubectl else {
         return Ok(());
     };
     let named = up
         .selector
         .kubeconfig
         .as_ref()
-        .map_or_else(String::new, |_| {
+        .map_or_else(String::new, |path| {
             format!(" --kubeconfig {}", cli::shell_word(path))
         });
     match current {

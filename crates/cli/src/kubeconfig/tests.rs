@@ -17,7 +17,7 @@ fn entry() -> Entry {
 }
 
 fn current(path: &Path) -> String {
-    current_context(&read(path).unwrap()).to_owned()
+    current_context(&read_file(path).unwrap()).to_owned()
 }
 
 /// Creates a cluster with a data directory, either running or stopped.
@@ -50,7 +50,7 @@ fn a_new_kubeconfig_has_coracle_as_its_current_context() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("sub/config");
     let written = write(
-        &path,
+        &Files::one(&path),
         &entry(),
         &persistent_cluster(directory.path(), "coracle", true),
     )
@@ -62,8 +62,11 @@ fn a_new_kubeconfig_has_coracle_as_its_current_context() {
             current: None
         }
     );
-    assert_eq!(find(&path).unwrap(), [(CONTEXT.into(), entry())]);
-    let config = read(&path).unwrap();
+    assert_eq!(
+        find(&Files::one(&path)).unwrap(),
+        [(CONTEXT.into(), entry())]
+    );
+    let config = read_file(&path).unwrap();
     assert_eq!(config["current-context"], CONTEXT);
     assert_eq!(
         config["clusters"][0]["cluster"]["disable-compression"],
@@ -101,14 +104,14 @@ fn other_kubeconfig_entries_are_preserved() {
     fs::write(&path, other).unwrap();
     let owner = persistent_cluster(directory.path(), "coracle", true);
     assert_eq!(
-        write(&path, &entry(), &owner).unwrap().current,
+        write(&Files::one(&path), &entry(), &owner).unwrap().current,
         Some("work".into())
     );
-    write(&path, &entry(), &owner).unwrap();
-    let config = read(&path).unwrap();
+    write(&Files::one(&path), &entry(), &owner).unwrap();
+    let config = read_file(&path).unwrap();
     assert_eq!(config["clusters"].as_array().unwrap().len(), 2);
-    remove(&path, CONTEXT).unwrap();
-    let config = read(&path).unwrap();
+    remove(&Files::one(&path), CONTEXT).unwrap();
+    let config = read_file(&path).unwrap();
     assert_eq!(
         config["clusters"],
         json!([{"name": "work", "cluster": {"server": "https://work"}}])
@@ -121,12 +124,12 @@ fn a_second_cluster_leaves_the_context_of_a_running_one_alone() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("config");
     write(
-        &path,
+        &Files::one(&path),
         &entry(),
         &persistent_cluster(directory.path(), "coracle", true),
     )
     .unwrap();
-    let second = write(&path, &other(), &Owner::new(None)).unwrap();
+    let second = write(&Files::one(&path), &other(), &Owner::new(None)).unwrap();
     assert_eq!(
         second,
         Written {
@@ -134,17 +137,23 @@ fn a_second_cluster_leaves_the_context_of_a_running_one_alone() {
             current: Some(CONTEXT.into())
         }
     );
-    assert_eq!(find(&path).unwrap()[0], (CONTEXT.into(), entry()));
+    assert_eq!(
+        find(&Files::one(&path)).unwrap()[0],
+        (CONTEXT.into(), entry())
+    );
     let third = write(
-        &path,
+        &Files::one(&path),
         &other(),
         &persistent_cluster(directory.path(), "lab", true),
     )
     .unwrap();
     assert_eq!(third.context, "coracle-lab");
-    remove(&path, "coracle-memory").unwrap();
+    remove(&Files::one(&path), "coracle-memory").unwrap();
     assert_eq!(
-        (current(&path).as_str(), find(&path).unwrap().len()),
+        (
+            current(&path).as_str(),
+            find(&Files::one(&path)).unwrap().len()
+        ),
         (CONTEXT, 2)
     );
 }
@@ -154,12 +163,12 @@ fn a_temporary_cluster_restores_the_previous_current_context() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("config");
     write(
-        &path,
+        &Files::one(&path),
         &entry(),
         &persistent_cluster(directory.path(), "coracle", false),
     )
     .unwrap();
-    let temporary = write(&path, &other(), &Owner::new(None)).unwrap();
+    let temporary = write(&Files::one(&path), &other(), &Owner::new(None)).unwrap();
     assert_eq!(
         temporary,
         Written {
@@ -167,8 +176,8 @@ fn a_temporary_cluster_restores_the_previous_current_context() {
             current: None
         }
     );
-    update(&path, "coracle-memory", &other()).unwrap();
-    remove(&path, "coracle-memory").unwrap();
+    update(&Files::one(&path), "coracle-memory", &other()).unwrap();
+    remove(&Files::one(&path), "coracle-memory").unwrap();
     assert_eq!(current(&path), CONTEXT);
 }
 
@@ -186,18 +195,18 @@ fn concurrent_edits_lose_no_changes() {
                     ..entry()
                 };
                 let written = write(
-                    path,
+                    &Files::one(path),
                     &entry,
                     &persistent_cluster(directory, &format!("lab{number}"), true),
                 )
                 .unwrap();
                 if number % 2 == 1 {
-                    remove(path, &written.context).unwrap();
+                    remove(&Files::one(path), &written.context).unwrap();
                 }
             });
         }
     });
-    assert_eq!(find(&path).unwrap().len(), 4);
+    assert_eq!(find(&Files::one(&path)).unwrap().len(), 4);
     assert!(!directory.path().join("config.lock").exists());
 }
 
@@ -206,10 +215,12 @@ fn the_context_of_a_deleted_cluster_is_reused() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("config");
     let gone = persistent_cluster(directory.path(), "gone", false);
-    write(&path, &entry(), &gone).unwrap();
+    write(&Files::one(&path), &entry(), &gone).unwrap();
     fs::remove_dir_all(directory.path().join("gone")).unwrap();
     assert_eq!(
-        write(&path, &other(), &Owner::new(None)).unwrap().context,
+        write(&Files::one(&path), &other(), &Owner::new(None))
+            .unwrap()
+            .context,
         CONTEXT
     );
 }
@@ -220,7 +231,7 @@ fn a_context_that_a_user_copied_from_another_machine_stays() {
     let path = directory.path().join("config");
     fs::write(&path, super::text_of(&entry())).unwrap();
     let own = write(
-        &path,
+        &Files::one(&path),
         &other(),
         &persistent_cluster(directory.path(), "coracle", true),
     )
@@ -248,7 +259,7 @@ fn the_lock_of_a_killed_process_is_taken_over_and_that_of_kubectl_is_not() {
     fs::rename(&lock, &aside).unwrap();
     drop(held);
     fs::rename(&aside, &lock).unwrap();
-    write(&path, &entry(), &Owner::new(None)).unwrap();
+    write(&Files::one(&path), &entry(), &Owner::new(None)).unwrap();
     fs::File::create_new(&lock).unwrap();
     assert!(Lock::make(&lock, true).is_err());
 }
@@ -275,4 +286,29 @@ async fn commands_connect_with_the_kubeconfig_of_a_user_of_any_name() {
         let refusal = crate::connection::entry(&selector).await.unwrap_err();
         assert!(refusal.to_string().contains("the administrator's token"));
     }
+}
+
+#[test]
+fn a_list_of_files_is_merged_and_an_entry_changes_in_the_file_that_has_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let [missing, own, work] = ["missing", "own", "work"].map(|name| directory.path().join(name));
+    let owner = persistent_cluster(directory.path(), "coracle", true);
+    let text = "{current-context: work, contexts: [{name: work, context: {cluster: work}}]}";
+    fs::write(&work, text).unwrap();
+
+    let files = Files::of([own.clone(), work.clone()]).unwrap();
+    let written = write(&files, &entry(), &owner).unwrap();
+    assert_eq!(written.current.as_deref(), Some("work"));
+    assert_eq!(current(&own), "");
+
+    let files = Files::of([missing.clone(), work.clone(), own.clone()]).unwrap();
+    assert_eq!(find(&files).unwrap(), [(CONTEXT.into(), entry())]);
+    assert_eq!(write(&files, &other(), &owner).unwrap().context, CONTEXT);
+    assert_eq!(find(&Files::one(&own)).unwrap()[0].1, other());
+    assert_eq!(files.holding(Some(CONTEXT)), own);
+
+    remove(&files, CONTEXT).unwrap();
+    assert_eq!(find(&files).unwrap(), []);
+    assert!(!missing.exists());
+    assert_eq!(fs::read_to_string(&work).unwrap(), text);
 }

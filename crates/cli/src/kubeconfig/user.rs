@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::{CONTEXT, Entry, current_context, entry_in, named, owner_of, read, servers_of};
+use super::{CONTEXT, Entry, Files, current_context, entry_in, named, owner_of, servers_of};
 use crate::connection::{Endpoint, bearer};
 
 #[derive(Default, Deserialize)]
@@ -99,16 +99,14 @@ pub(crate) struct UserContext {
 
 /// Returns the context `coracle`, unless it is missing or the administrator's, or the current
 /// context is that of another Coracle cluster.
-pub(crate) fn user_context(path: &Path) -> Result<Option<UserContext>> {
-    let config = read(path)?;
+pub(crate) fn user_context(files: &Files) -> Result<Option<UserContext>> {
+    let config = files.read()?;
     if !is_selected(&config) {
         return Ok(None);
     }
-    // Relative paths in a kubeconfig are resolved against its directory.
-    let directory = path.parent().unwrap_or(Path::new(""));
-    load(&config, directory)
+    load(&config, files)
         .map(Some)
-        .with_context(|| format!("cannot use {}", path.display()))
+        .with_context(|| format!("cannot use {files}"))
 }
 
 /// Returns whether commands use the context of [`user_context`].
@@ -120,7 +118,7 @@ pub(super) fn is_selected(config: &Map<String, Value>) -> bool {
     !is_missing && !is_administrator && !is_other_current
 }
 
-fn load(config: &Map<String, Value>, directory: &Path) -> Result<UserContext> {
+fn load(config: &Map<String, Value>, files: &Files) -> Result<UserContext> {
     let context: Context = section(config, "context", CONTEXT)?;
     let cluster: Cluster = section(config, "cluster", &context.cluster)?;
     let user: User = section(config, "user", &context.user)?;
@@ -128,10 +126,15 @@ fn load(config: &Map<String, Value>, directory: &Path) -> Result<UserContext> {
         cluster.proxy_url.as_deref().is_none_or(str::is_empty),
         "proxy-url is not supported"
     );
+    // A relative path is resolved against the directory of the file that has it.
+    let directory_of = |list: &str, name: &str| {
+        let file = files.holding_item(list, name);
+        file.parent().unwrap_or(Path::new(""))
+    };
     let ca = inline_or_file(
         cluster.certificate_authority_data.as_deref(),
         cluster.certificate_authority.as_deref(),
-        directory,
+        directory_of("clusters", &context.cluster),
     )?;
     let trust = match &ca {
         _ if cluster.insecure_skip_tls_verify => Trust::Any,
@@ -139,6 +142,7 @@ fn load(config: &Map<String, Value>, directory: &Path) -> Result<UserContext> {
         None => Trust::machine(),
     };
 
+    let directory = directory_of("users", &context.user);
     let mut credentials = user.static_credentials(directory)?;
     if let Some(plugin) = user.exec.as_ref().filter(|_| credentials.token.is_none()) {
         credentials = plugin.run(directory, &cluster, ca.as_deref())?;
@@ -305,7 +309,7 @@ mod tests {
         });
         let path = directory.path().join("config");
         fs::write(&path, config.to_string()).unwrap();
-        Ok(user_context(&path)?.map(|context| context.endpoint))
+        Ok(user_context(&Files::one(&path))?.map(|context| context.endpoint))
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl DevCluster {
             servers: Vec::new(),
         };
         let path = directory.path().join("kubeconfig");
-        kubeconfig::write(&path, &entry, &Owner::new(None))?;
+        kubeconfig::write(&kubeconfig::Files::one(&path), &entry, &Owner::new(None))?;
         print_line(&format!(
             "Started a temporary cluster. Other commands reach it with --kubeconfig {}",
             coracle::cli::shell_word(&path)

@@ -9,7 +9,7 @@ use std::path::{self, Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 
 use crate::args::Down;
-use crate::kubeconfig::{self, Context, Entry, Owner};
+use crate::kubeconfig::{self, Context, Entry, Files, Owner};
 use crate::terminal::note;
 use crate::{connection, server_file};
 
@@ -32,7 +32,7 @@ pub(super) struct Target {
 ///
 /// Fails if the arguments match several clusters, name a cluster on another machine, or would
 /// delete a directory that they do not name.
-pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<Target> {
+pub(super) fn resolve(down: &Down, kubeconfig: &Files, default: &Path) -> Result<Target> {
     let contexts = kubeconfig::contexts(kubeconfig);
     if let Some(directory) = &down.selector.data_dir {
         // The directory identifies the cluster, so a broken kubeconfig must not prevent the stop.
@@ -45,10 +45,7 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
     let target = if let Some(name) = &down.context {
         let context = contexts.iter().find(|context| context.name == *name);
         of_context(context.with_context(|| {
-            format!(
-                "{} has no context {name:?} that belongs to Coracle",
-                kubeconfig.display()
-            )
+            format!("{kubeconfig} has no context {name:?} that belongs to Coracle")
         })?)?
     } else {
         let first = match contexts.first() {
@@ -80,7 +77,7 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
 }
 
 /// Returns the only running cluster among `first` and the contexts, or `first` if none is running.
-fn only_running(first: Target, contexts: &[Context], kubeconfig: &Path) -> Result<Target> {
+fn only_running(first: Target, contexts: &[Context], kubeconfig: &Files) -> Result<Target> {
     // An error means that the context's cluster is not on this machine.
     let others = contexts
         .iter()
@@ -95,7 +92,7 @@ fn only_running(first: Target, contexts: &[Context], kubeconfig: &Path) -> Resul
             command(
                 target.data_dir.as_deref(),
                 target.context.as_deref(),
-                Some(kubeconfig),
+                Some(kubeconfig.holding(target.context.as_deref())),
             )
         };
         let commands: Vec<String> = running

@@ -23,6 +23,7 @@ const VARIABLES: [&str; 5] = [
     "RUST_LOG",
 ];
 
+const KUBECONFIG: &str = "KUBECONFIG";
 const REQUIRE_DATA: &str = "--require-data";
 
 /// A command line and its environment. The field names match launchd's keys.
@@ -93,17 +94,29 @@ impl Unit {
         )?;
         // The service itself must start even without its backup disk, so only this check can refuse.
         schedule::check_directory(&up.backups, Some(&data_dir))?;
-        let kubeconfig = absolute(kubeconfig::path(up.selector.kubeconfig.as_deref())?)?;
         let mut words = vec![
             word(std::env::current_exe()?.as_os_str())?,
             "up".into(),
             "--unattended".into(),
         ];
         let option = |name: &str, value: &OsStr| anyhow::Ok(format!("--{name}={}", word(value)?));
-        words.extend([
-            option("data-dir", data_dir.as_os_str())?,
-            option("kubeconfig", kubeconfig.as_os_str())?,
-        ]);
+        words.push(option("data-dir", data_dir.as_os_str())?);
+        let mut environment_variables = match &previous {
+            Some(previous) => previous.environment_variables.clone(),
+            None => own_variables()?,
+        };
+        if !environment_variables.contains_key(KUBECONFIG) {
+            let files = kubeconfig::Files::select(up.selector.kubeconfig.as_deref())?;
+            let paths = files.paths().iter().map(absolute);
+            match paths.collect::<Result<Vec<_>, _>>()?.as_slice() {
+                [only] => words.push(option("kubeconfig", only.as_os_str())?),
+                // The option takes only one file.
+                several => {
+                    let list = word(&std::env::join_paths(several)?)?;
+                    environment_variables.insert(KUBECONFIG.into(), list);
+                }
+            }
+        }
         // The unit is the only record that does not go missing with the disk of the data and keys.
         let was_required = Manager::parse(installed).is_some_and(|launch| {
             let has_option = launch
@@ -129,15 +142,6 @@ impl Unit {
                 words.push(word(given.as_ref())?);
             }
         }
-        let own = VARIABLES
-            .iter()
-            .filter_map(|name| Some((name, std::env::var_os(name)?)));
-        let environment_variables = match previous {
-            Some(previous) => previous.environment_variables,
-            None => own
-                .map(|(name, value)| Ok(((*name).to_owned(), word(&value)?)))
-                .collect::<Result<_>>()?,
-        };
         Ok(Self {
             text: manager.text(&Launch {
                 program_arguments: words,
@@ -146,6 +150,14 @@ impl Unit {
             data_dir,
         })
     }
+}
+
+fn own_variables() -> Result<BTreeMap<String, String>> {
+    VARIABLES
+        .iter()
+        .filter_map(|name| Some((name, std::env::var_os(name)?)))
+        .map(|(name, value)| Ok(((*name).to_owned(), word(&value)?)))
+        .collect()
 }
 
 fn word(value: &OsStr) -> Result<String> {

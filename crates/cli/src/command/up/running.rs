@@ -100,7 +100,7 @@ pub(super) fn check_kubeconfig(up: &Up, data_dir: &Path, running: &Entry) -> Res
     let Some(file) = &up.selector.kubeconfig else {
         return Ok(());
     };
-    let mut contexts = kubeconfig::find(file)?.into_iter();
+    let mut contexts = kubeconfig::find(&kubeconfig::Files::one(file))?.into_iter();
     ensure!(
         contexts.any(|(_, entry)| entry.ca_certificate == running.ca_certificate),
         "the member is already running with another --kubeconfig; this prints one: coracle kubeconfig --print --data-dir {}",

@@ -52,7 +52,7 @@ fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
     let config = home.join("config");
     let write = |entry: &Entry, directory: Option<&str>| {
         kubeconfig::write(
-            &config,
+            &Files::one(&config),
             entry,
             &Owner::new(directory.map(|name| home.join(name)).as_deref()),
         )
@@ -86,7 +86,12 @@ fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
                 .then(|| write(&entry(name, name), Some(name)));
             match cluster {
                 Switched(_) => {
-                    kubeconfig::update(&config, &context.unwrap(), &entry("remote", name)).unwrap();
+                    kubeconfig::update(
+                        &Files::one(&config),
+                        &context.unwrap(),
+                        &entry("remote", name),
+                    )
+                    .unwrap();
                 }
                 Damaged(_) => fs::write(server_file::path(&directory), "").unwrap(),
                 _ => {}
@@ -97,7 +102,7 @@ fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
             // Use a file instead of permissions, because root can read every directory.
             fs::write(home.join(name), "").unwrap();
             let context = write(&entry(name, name), Some(name));
-            kubeconfig::update(&config, &context, &entry("remote", name)).unwrap();
+            kubeconfig::update(&Files::one(&config), &context, &entry("remote", name)).unwrap();
         }
         Memory => drop(write(&entry("memory", "memory"), None)),
         Copied(name) => copy(&entry("remote", "remote"), Some(name)),
@@ -116,7 +121,7 @@ fn outcome(home: &Path, line: &str) -> String {
     let Command::Down(down) = Args::parse_from(line.split_whitespace()).command else {
         unreachable!()
     };
-    let text = match resolve(&down, &home.join("config"), &home.join("main")) {
+    let text = match resolve(&down, &Files::one(&home.join("config")), &home.join("main")) {
         Ok(Target {
             data_dir, running, ..
         }) => {
