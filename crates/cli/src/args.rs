@@ -474,7 +474,7 @@ pub(crate) struct Join {
     /// and only uses the address to find the others
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<String>,
-    /// Read the token from this file, or from stdin with -, so that it does not appear in `ps`
+    /// Read the token from this file, or from stdin with -
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub(crate) token_file: Option<PathBuf>,
     /// Join as a worker, which only runs pods. It gets no vote, none of the cluster's keys, and

@@ -69,6 +69,8 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::StandIn(options) => envtest::stand_in(options).await,
         Command::Image(image) => image::run(image.command).await,
         Command::Join(join) => {
+            #[cfg(unix)]
+            join::hide_token(&join)?;
             // With `--detach`, the background process reads the token, so it needs our stdin.
             let input = if join.token_file.as_deref() == Some(Path::new("-")) {
                 Stdio::inherit()

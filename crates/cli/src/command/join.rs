@@ -15,6 +15,15 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 /// The default listen address of a joining machine, which its peers must be able to reach.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 6443);
 
+/// Keeps `--token` out of the process list. It returns only if there is nothing to hide, or fails.
+#[cfg(unix)]
+pub(crate) fn hide_token(join: &Join) -> Result<()> {
+    if let Some(token) = &join.token {
+        restart_with_hidden(token).context("cannot take the token out of the arguments")?;
+    }
+    Ok(())
+}
+
 pub(crate) async fn run(join: Join) -> Result<()> {
     let data_dir = match &join.selector.data_dir {
         Some(directory) => directory.clone(),
@@ -83,4 +92,34 @@ fn read(file: &Path) -> Result<String> {
             .with_context(context)?;
     }
     Ok(text.trim().to_owned())
+}
+
+/// Replaces this process with one that reads the token from a pipe, because every user of the
+/// machine can read a process's arguments. Windows shows them only to their owner.
+#[cfg(unix)]
+fn restart_with_hidden(token: &str) -> Result<std::convert::Infallible> {
+    use std::io::Write as _;
+    use std::os::unix::process::CommandExt as _;
+
+    // Nothing reads the pipe yet, so a longer text could block the write.
+    if token.len() as u64 > TOKEN_BYTES_MAX {
+        bail!("it is longer than {TOKEN_BYTES_MAX} bytes, so it is no join token");
+    }
+    let (reader, mut writer) = std::io::pipe()?;
+    writer.write_all(token.as_bytes())?;
+    drop(writer);
+
+    let mut command = std::process::Command::new(std::env::current_exe()?);
+    let mut arguments = std::env::args_os();
+    command.arg0(arguments.next().unwrap_or_default());
+    while let Some(argument) = arguments.next() {
+        if argument == "--token" {
+            arguments.next();
+        } else if !argument.as_encoded_bytes().starts_with(b"--token=") {
+            command.arg(argument);
+            continue;
+        }
+        command.arg("--token-file=-");
+    }
+    Err(command.stdin(reader).exec().into())
 }
