@@ -46,6 +46,12 @@ pub enum PackError {
     Download(#[from] DownloadError),
     #[error("{} is a link to a file outside the directory", .0.display())]
     LinkOutside(PathBuf),
+    #[error(
+        "{} looks like {kind}, which every visitor could download; move it out of the directory, \
+         or list the files in a spin.toml to publish it on purpose",
+        .path.display()
+    )]
+    PrivateFile { path: PathBuf, kind: &'static str },
     #[error("the directory has no file to serve")]
     EmptyDirectory,
     #[error("{0}; `spin build` builds a component's source")]

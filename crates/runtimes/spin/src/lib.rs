@@ -18,6 +18,7 @@ mod handler;
 mod hosts;
 mod locked;
 mod manifest;
+mod private_file;
 mod redis_commands;
 mod redis_responses;
 mod redis_trigger;

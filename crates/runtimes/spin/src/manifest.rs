@@ -17,6 +17,7 @@ use crate::download::{Remote, digest};
 use crate::error::PackError;
 use crate::handler;
 use crate::locked::{self, Locked};
+use crate::private_file;
 use crate::router::Routes;
 
 /// The limit on the total size of the programs and files, in bytes. A node does not import a larger
@@ -192,7 +193,8 @@ pub async fn pack(manifest: &Path, cache: &Path) -> Result<Packed, PackError> {
 ///
 /// # Errors
 ///
-/// Fails if there is no file, a file cannot be read, or a link leads out of the directory.
+/// Fails if there is no file, a file cannot be read, or a link leads out of the directory. Also
+/// fails if a file looks like a private key, a kubeconfig, environment variables or PHP.
 pub fn pack_directory(directory: &Path) -> Result<Packed, PackError> {
     let root = directory.canonicalize()?;
     let name = root.file_name().unwrap_or_default().to_string_lossy();
@@ -223,7 +225,11 @@ pub fn pack_directory(directory: &Path) -> Result<Packed, PackError> {
             if target.is_dir() {
                 unvisited.push(path);
             } else if target.is_file() {
-                files.insert(with_slashes(&path), packer.file(&target)?);
+                let packed = packer.file(&target)?;
+                if let Some(kind) = private_file::kind_of(&target)? {
+                    return Err(PackError::PrivateFile { path, kind });
+                }
+                files.insert(with_slashes(&path), packed);
             }
         }
     }

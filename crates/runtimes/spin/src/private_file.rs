@@ -1,0 +1,97 @@
+//! Recognizes the files that a directory of static files must not publish.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::Path;
+
+/// How much of a file is searched. Keys and kubeconfigs are small.
+const SEARCHED_BYTES_MAX: u64 = 256 << 10;
+/// The extensions of pages and scripts, which may show a key or a kubeconfig as an example.
+const PAGES: [&str; 7] = ["htm", "html", "js", "map", "md", "mjs", "xml"];
+
+const KEY: &str = "a private key";
+const KUBECONFIG: &str = "a kubeconfig";
+
+/// Returns what a file looks like, such as "a private key", if it is not meant for visitors.
+pub(crate) fn kind_of(file: &Path) -> io::Result<Option<&'static str>> {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let name = name.to_lowercase();
+    let extension = name.rsplit_once('.').map_or("", |(_, end)| end);
+    match extension {
+        "key" | "p12" | "pfx" | "jks" | "ppk" => return Ok(Some(KEY)),
+        "php" => return Ok(Some("PHP source code")),
+        _ if PAGES.contains(&extension) => return Ok(None),
+        _ if extension == "env" || name.starts_with(".env") => {
+            return Ok(Some("a file of environment variables"));
+        }
+        _ if extension == "kubeconfig" || name == "kubeconfig" => return Ok(Some(KUBECONFIG)),
+        _ => {}
+    }
+    let mut bytes = Vec::new();
+    File::open(file)?
+        .take(SEARCHED_BYTES_MAX)
+        .read_to_end(&mut bytes)?;
+    Ok(kind_of_text(&String::from_utf8_lossy(&bytes)))
+}
+
+fn kind_of_text(text: &str) -> Option<&'static str> {
+    let lines = || text.lines().map(str::trim);
+    let begins_key = |line: &str| line.starts_with("-----BEGIN ") && line.contains("PRIVATE KEY");
+    // Cloud providers hand out keys inside JSON.
+    let has_key_field = text.contains("\"private_key\"") && text.contains("PRIVATE KEY-----");
+    if has_key_field || lines().any(begins_key) {
+        return Some(KEY);
+    }
+    let has_field = |name: &str| {
+        text.contains(&format!("\"{name}\":"))
+            || lines().any(|it| it.strip_suffix(':') == Some(name))
+    };
+    let is_kubeconfig = ["clusters", "contexts", "users"].into_iter().all(has_field);
+    is_kubeconfig.then_some(KUBECONFIG)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use crate::pack_directory;
+
+    const PEM: &str = "-----BEGIN EC PRIVATE KEY-----\nAA==\n-----END EC PRIVATE KEY-----\n";
+
+    /// Packs a site with one more file, and returns the error.
+    fn refusal(name: &str, text: &str) -> Option<String> {
+        let site = tempfile::tempdir().unwrap();
+        fs::write(site.path().join("index.html"), "hello").unwrap();
+        let file = site.path().join(name);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, text).unwrap();
+        pack_directory(site.path()).err().map(|it| it.to_string())
+    }
+
+    #[test]
+    fn keys_kubeconfigs_variables_and_php_are_refused_at_any_depth() {
+        for (name, text) in [
+            ("tls.key", ""),
+            ("a/b/c/id_ed25519", PEM),
+            (".well-known/server.pem", PEM),
+            ("prod.env", "A=b"),
+            ("api/config.php", ""),
+            ("ops/admin.yaml", "clusters:\n- {}\ncontexts:\nusers:\n"),
+        ] {
+            let error = refusal(name, text).expect(name);
+            let file = name.rsplit('/').next().unwrap();
+            assert!(error.contains(&format!("{file} looks like")), "{error}");
+        }
+    }
+
+    #[test]
+    fn certificates_examples_and_files_that_are_not_served_are_accepted() {
+        for (name, text) in [
+            ("ca.pem", "-----BEGIN CERTIFICATE-----\n"),
+            ("guide.html", PEM),
+            (".env", "A=b"),
+        ] {
+            assert_eq!(refusal(name, text), None);
+        }
+    }
+}
