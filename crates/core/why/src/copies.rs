@@ -93,18 +93,46 @@ pub(crate) fn risks(view: &AuthorizedView<'_>) -> Option<Vec<String>> {
             names.push(storage::claim_attribute(&claim));
         }
     }
-    let sentences = claims.into_iter().map(|(risk, mut names)| {
-        names.sort();
-        let unnamed = names.split_off(names.len().min(NAMED_MAX)).len();
-        names.extend((unnamed > 0).then(|| format!("and {unnamed} more")));
+    let sentence = |(risk, names): (Risk, _)| {
         format!(
             "{}: {}. {}",
             risk.title(),
-            names.join(", "),
+            listed(names),
             risk.consequence()
         )
-    });
-    Some(sentences.collect())
+    };
+    Some(claims.into_iter().map(sentence).collect())
+}
+
+/// Returns a sentence about the claims that a backup would include, for a cluster that has none.
+pub(crate) fn without_backup(view: &AuthorizedView<'_>, namespace: &str) -> Option<String> {
+    let mut names = Vec::new();
+    for object in view.list(PERSISTENT_VOLUMES, "").ok()? {
+        let value = object.value(None);
+        let volume = PersistentVolume(&value);
+        if volume.is_managed()
+            && !volume.is_ephemeral()
+            && volume.status().phase() == "Bound"
+            && let Some(claim) = storage::claim_of(object)
+            && (namespace.is_empty() || *claim.namespace == *namespace)
+        {
+            names.push(storage::claim_attribute(&claim));
+        }
+    }
+    (!names.is_empty()).then(|| {
+        format!(
+            "No scheduled backup: {}. Copies do not undo a mistake or a program's bug. \
+             Schedule backups with: coracle settings --backup-dir DIR",
+            listed(names)
+        )
+    })
+}
+
+fn listed(mut names: Vec<String>) -> String {
+    names.sort();
+    let unnamed = names.split_off(names.len().min(NAMED_MAX)).len();
+    names.extend((unnamed > 0).then(|| format!("and {unnamed} more")));
+    names.join(", ")
 }
 
 fn risk_of(view: &AuthorizedView<'_>, object: &Object) -> Option<Risk> {

@@ -66,8 +66,9 @@ pub struct Overview {
     /// unless an unhealthy pod is the cause.
     #[serde(default)]
     pub failing: Vec<UnhealthyObject>,
-    /// One sentence for each way in which claims depend on a single node, the worst first. It is
-    /// empty for a cluster with one member, and for a caller who may not read members and volumes.
+    /// One sentence for each way in which claims depend on a single node, the worst first, if the
+    /// cluster has several members. A last one names the claims that no scheduled backup covers. It
+    /// is empty for a caller who may not read members and volumes.
     #[serde(default, rename = "claimRisks")]
     pub claim_risks: Vec<String>,
     /// The workloads that would be left without a working pod by the loss of one more node. It is
@@ -360,6 +361,11 @@ fn sections(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) 
         }
         claim_risks = claims.unwrap_or_default();
         workload_risks = workloads.unwrap_or_default();
+    }
+    // A caller who may not read the members does not learn of a schedule. One that fails is among
+    // the problems.
+    if members.is_some() && observed.backups.is_none() {
+        claim_risks.extend(copies::without_backup(view, namespace));
     }
     Overview {
         needs_attention: false,
