@@ -8,6 +8,7 @@
 //! | `key` | reading the model, so that no key is dropped in silence |
 //! | `plan` | the translation's input and result, and its steps in order |
 //! | `pod`, `mounts`, `devices`, `pre_start`, `network`, `policy`, `workload` | the keys of a service |
+//! | `variables` | moving the variables' values into a Secret |
 //! | `binds` | imported directories, and paths that every node has |
 //! | `images` | building images, and finding out what only an image knows |
 
@@ -24,6 +25,7 @@ mod pre_start;
 pub(crate) mod project;
 #[cfg(test)]
 mod tests;
+mod variables;
 mod workload;
 
 pub(crate) use coracle_api::annotations::compose::{
@@ -34,7 +36,6 @@ use coracle_api::typed::{
     AnyObject, Container, EnvVar, HostPathVolumeSource, PodSpec, VolumeMount, Workload,
 };
 use coracle_api::well_known::{MANAGED_BY_COMPOSE, MANAGED_BY_LABEL};
-use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 /// The label that tells the pods of one version of a service from those of another.
@@ -81,11 +82,7 @@ pub(crate) fn set_variable(container: &mut Value, name: &str, value: &str) {
     if let Some(Value::Array(variables)) = container.get_mut("env") {
         variables.retain(|variable| EnvVar(variable).name() != name);
     }
-    push(
-        container,
-        "env",
-        json!({"name": name, "value": escape_references(value)}),
-    );
+    push(container, "env", json!({"name": name, "value": value}));
 }
 
 pub(crate) fn pod_of(workload: &Value) -> &Value {

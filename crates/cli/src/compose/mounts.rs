@@ -204,7 +204,7 @@ fn check_has_one_pod(draft: &Draft<'_>, target: &str) {
 
 pub(super) fn claim_object(draft: &Draft<'_>, name: &str) -> Value {
     let spec = json!({
-        "storageClassName": "replicated",
+        "storageClassName": coracle_api::storage::REPLICATED_CLASS,
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": format!("{CLAIM_GIBIBYTES}Gi")}},
     });

@@ -12,7 +12,7 @@ use super::images::{Image, Request};
 use super::key::{Key, Remark};
 use super::pod::Draft;
 use super::project::Project;
-use super::{SHARED_PATHS, binds, devices, mounts, network, pod, pre_start, workload};
+use super::{SHARED_PATHS, binds, devices, mounts, network, pod, pre_start, variables, workload};
 use crate::docker::Build;
 use crate::docker::files::Source;
 
@@ -75,7 +75,7 @@ pub(crate) struct Service {
     pub(super) image: Request,
     /// The files whose contents are part of the objects.
     pub(crate) copied: Vec<PathBuf>,
-    /// Its Secret, Services and NetworkPolicy.
+    /// Its Secrets, Services and NetworkPolicy.
     pub(crate) supporting: Vec<Value>,
     /// A Deployment, a DaemonSet or a Job.
     pub(crate) workload: Value,
@@ -131,6 +131,7 @@ impl Plan {
             devices::translate(&mut draft);
             mounts::translate(&mut draft);
             pre_start::translate(&mut draft);
+            variables::move_to_secret(&mut draft);
             drafts.push(draft);
         }
         mounts::keep_sharers_together(&mut drafts);

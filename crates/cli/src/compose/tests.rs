@@ -111,15 +111,42 @@ fn a_key_that_only_tunes_a_container_causes_a_note() {
     assert!(plan.notes[0].contains("services.web.ulimits: has no effect"));
 }
 
+/// Returns the value that a variable takes from the service's Secret.
+fn value_of(plan: &Plan, variable: &Value) -> String {
+    use base64::Engine as _;
+
+    let source = &variable["valueFrom"]["secretKeyRef"];
+    let is_named = |object: &&Value| object["metadata"]["name"] == source["name"];
+    let secret = plan.objects().find(is_named).unwrap();
+    let encoded = secret["data"][source["key"].as_str().unwrap()].as_str();
+    let bytes = base64::engine::general_purpose::STANDARD.decode(encoded.unwrap());
+    String::from_utf8(bytes.unwrap()).unwrap()
+}
+
+#[test]
+fn the_values_of_variables_are_only_in_a_secret_and_a_change_rolls_out() {
+    let plan_with = |password: &str| {
+        Home::new().web(&format!(
+            "environment: {{PASSWORD: {password}}}, pre_start: [{{environment: {{PASSWORD: hush-step}}}}]"
+        ))
+    };
+    let plan = plan_with("hush");
+    let workload = &plan.services[0].workload;
+    assert!(!workload.to_string().contains("hush"), "{workload}");
+    assert_eq!(value_of(&plan, &container(&plan)["env"][0]), "hush");
+    let step = &super::pod_of(workload)["initContainers"][0];
+    assert_eq!(value_of(&plan, &step["env"][0]), "hush-step");
+    let changed = plan_with("other");
+    assert_ne!(changed.services[0].revision, plan.services[0].revision);
+}
+
 #[test]
 fn the_node_expands_no_dollar_sign() {
     let plan =
         Home::new().web("entrypoint: [], command: [echo, $(A)], environment: {A: $$, B: null}");
     assert_eq!(container(&plan)["command"], json!(["echo", "$$(A)"]));
-    assert_eq!(
-        container(&plan)["env"],
-        json!([{"name": "A", "value": "$$$$"}])
-    );
+    assert_eq!(container(&plan)["env"].as_array().unwrap().len(), 1);
+    assert_eq!(value_of(&plan, &container(&plan)["env"][0]), "$$");
     let plan = Home::new().web("healthcheck: {test: [CMD, echo, $(A)]}");
     assert_eq!(
         container(&plan)["readinessProbe"]["exec"]["command"],
