@@ -154,6 +154,11 @@ pub(crate) fn write(bytes: &[u8]) -> bool {
     false
 }
 
+/// Writes bytes to stderr.
+pub(crate) fn write_stderr(bytes: &[u8]) {
+    let _ = std::io::stderr().write_all(bytes);
+}
+
 /// Prints a note to stderr.
 pub(crate) fn note(line: &str) {
     let mut out = std::io::stderr().lock();

@@ -29,7 +29,7 @@ pub use coracle_node_driver::backup::claim_in_backup;
 pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
 pub use coracle_node_driver::images::{Image, ImageDirectory};
 #[cfg(feature = "registry")]
-pub use coracle_node_driver::registries::push_image;
+pub use coracle_node_driver::registries::{push_image, wasm_digest};
 pub use coracle_node_driver::volumes::{
     Repacked, check_archive, pack_directory, repack, save_archive,
 };

@@ -14,7 +14,7 @@ pub(crate) struct Run {
     #[arg(value_name = "FILE|IMAGE")]
     pub(crate) source: String,
     /// Run the program once as a Job, print its output, and exit with its exit code
-    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal", "initialize", "instances"])]
+    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal", "publish", "unmount", "initialize", "instances"])]
     pub(crate) job: bool,
     /// Take the name as that of an applied Compose service, and run the command after `--` once,
     /// with that service's image, variables, volumes and networks
@@ -51,6 +51,7 @@ pub(crate) struct Dev {
 }
 
 /// How `run` and `dev` run a program.
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct WorkloadOptions {
     /// Arguments to pass to the program
@@ -66,6 +67,10 @@ pub(crate) struct WorkloadOptions {
     /// Keep the Service inside the cluster, instead of opening a port on every machine
     #[arg(long, conflicts_with = "no_service")]
     pub(crate) internal: bool,
+    /// Open a port on every machine, even beside --host, for an image without --port, or for a
+    /// Service that has been internal
+    #[arg(long, conflicts_with_all = ["no_service", "internal"])]
+    pub(crate) publish: bool,
     /// Do not create a Service or a probe, for a program that listens on no port
     #[arg(long, conflicts_with_all = ["port", "host"])]
     pub(crate) no_service: bool,
@@ -102,10 +107,13 @@ pub(crate) struct WorkloadOptions {
     /// Keep the files in this directory of the program on a PersistentVolumeClaim
     #[arg(long, value_name = "DIR")]
     pub(crate) volume: Option<String>,
+    /// Let the program start without a claim that it has mounted so far. The claim keeps its files
+    #[arg(long)]
+    pub(crate) unmount: bool,
     /// The size that each claim requests. Defaults to the current size, or 1Gi
     #[arg(long, value_name = "SIZE", value_parser = size)]
     pub(crate) volume_size: Option<String>,
-    /// The StorageClass of a new claim. Defaults to the cluster's default
+    /// The StorageClass of a new claim. Defaults to replicated
     #[arg(long, value_name = "NAME")]
     pub(crate) volume_class: Option<String>,
     #[command(flatten)]

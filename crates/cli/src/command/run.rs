@@ -137,20 +137,21 @@ async fn look_up(
         .as_ref()
         .is_none_or(|record| record.runtime == "docker")
         && !name.starts_with(NAMESPACE_IMAGE_HOST);
+    let is_imported = record
+        .as_ref()
+        .is_some_and(|record| !record.nodes.is_empty());
+    // A Job mounts the claims of the Deployment with its name, so its version matters as much.
+    let existing = workload.existing(connection).await?;
+    let deployed = main_container(existing.get("Deployment")).image();
+    let mut local = None;
     if may_use_docker {
-        // A Job mounts the claims of the Deployment with its name, so its version matters as much.
-        let existing = workload.existing(connection).await?;
-        let deployed = main_container(existing.get("Deployment")).image();
         digest::catch_up(name, deployed).await?;
-        let mut local = LocalImage::find(name).await;
+        local = LocalImage::find(name).await;
         if let Some(built) = &local
             && built.is_built_here(name).await
         {
             return Ok(Some(Program::of_image(name, built.clone())));
         }
-        let is_imported = record
-            .as_ref()
-            .is_some_and(|record| !record.nodes.is_empty());
         if local.is_none() && !is_imported && !docker::is_in_no_registry(name) {
             note(&format!("Looking for the ports and volumes of {name}."));
             local = LocalImage::pull(name).await;
@@ -158,11 +159,18 @@ async fn look_up(
         if let Some(image) = &local {
             workload.adapt_to(image).await?;
         }
-        if !is_imported {
-            *name = digest::record(name, local.as_ref(), deployed).await;
-        }
     } else {
         workload.image_volumes = Some(ImageVolumes::default());
+    }
+    if !is_imported {
+        if local.is_none()
+            && let Some(current) = digest::of_wasm(name, deployed).await
+        {
+            workload.image_volumes = Some(ImageVolumes::default());
+            *name = current;
+        } else {
+            *name = digest::record(name, local.as_ref(), deployed).await;
+        }
     }
     let imported = record.filter(|record| !record.nodes.is_empty());
     workload.digest = imported.map(|record| record.digest);

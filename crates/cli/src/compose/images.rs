@@ -201,7 +201,13 @@ pub(crate) async fn inspect(
                 .contains(request.name.trim_end_matches(":latest"))
         {
             let deployed = target.deployed_image(&service.name);
-            image.recorded = Some(digest::record(&request.name, local.as_ref(), deployed).await);
+            if local.is_none() && may_tag && request.may_pull {
+                image.recorded = digest::of_wasm(&request.name, deployed).await;
+            }
+            if image.recorded.is_none() {
+                image.recorded =
+                    Some(digest::record(&request.name, local.as_ref(), deployed).await);
+            }
         }
         let Some(local) = local else {
             continue;

@@ -4,7 +4,7 @@
 //! `deployed` is always the image of the workload that is being replaced, or empty.
 
 use anyhow::{Result, ensure};
-use coracle::cli::{canonical_image_name, repository_of};
+use coracle::cli::{canonical_image_name, repository_of, wasm_digest};
 use coracle_base::Timestamp;
 
 use super::inspect::Manifest;
@@ -42,6 +42,26 @@ pub(crate) async fn record(name: &str, local: Option<&LocalImage>, deployed: &st
         return name.to_owned();
     };
     format!("{name}@{digest}")
+}
+
+/// Returns `NAME@DIGEST` if a registry has WebAssembly under that name. Docker cannot pull such an
+/// image, so the registry itself says which version is current.
+pub(crate) async fn of_wasm(name: &str, deployed: &str) -> Option<String> {
+    if name.contains('@') || is_in_no_registry(name) {
+        return None;
+    }
+    match wasm_digest(name).await {
+        Ok(digest) => Some(format!("{name}@{}", digest?)),
+        // The nodes may have a mirror or credentials that this machine lacks.
+        Err(error) => {
+            if recorded(name, deployed).is_some() {
+                note(&format!(
+                    "{name} stays at its version, because this machine cannot look for a newer one: {error}"
+                ));
+            }
+            None
+        }
+    }
 }
 
 /// Keeps a command on another machine from changing the version by accident. If this machine lacks

@@ -17,9 +17,9 @@ use serde::Deserialize;
 mod client;
 
 #[cfg(feature = "registry")]
-pub use client::push_image;
-#[cfg(feature = "registry")]
 pub(crate) use client::user_logins;
+#[cfg(feature = "registry")]
+pub use client::{push_image, wasm_digest};
 
 /// The mirrors, credentials and CAs for registries, which `ClusterBuilder::registries` takes.
 ///

@@ -36,6 +36,6 @@ pub use registry::{
     is_wasm_archive,
 };
 #[cfg(feature = "registry")]
-pub use registry::{PushError, push};
+pub use registry::{PushError, push, wasm_digest};
 pub use store::{BuiltinImages, Image, ImageStore, check, is_secret, mark_as_secret, to_binary};
 pub use validate::{PROPOSALS, validate};

@@ -38,7 +38,7 @@ pub use archive::is_wasm_archive;
 pub(crate) use artifact::Described;
 pub use endpoint::{Endpoint, EndpointError};
 #[cfg(feature = "registry")]
-pub use fetch::Fetcher;
+pub use fetch::{Fetcher, wasm_digest};
 pub use fetched::{Contents, Fetched};
 pub(crate) use manifest::OciDescriptor;
 #[cfg(feature = "registry")]

@@ -1,4 +1,4 @@
-//! `coracle run --job`: runs a program once. Standard output gets only the program's log.
+//! `coracle run --job`: runs a program once. Standard output gets only the program's own.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use coracle_api::json::set;
@@ -13,7 +13,7 @@ use crate::command::image;
 use crate::command::object::{Object, collection};
 use crate::connection::{Connection, encode};
 use crate::failure::WithExitCode;
-use crate::terminal::{interrupted, note, write};
+use crate::terminal::{interrupted, note, write, write_stderr};
 
 const JSON: &str = "application/json";
 
@@ -125,7 +125,7 @@ async fn follow(
     program: Option<&Program>,
 ) -> Result<i64> {
     let mut patience = Patience::new(note);
-    let mut has_printed = false;
+    let mut copied = None;
     let mut watch = connection.watch(pods);
     watch.changed().await?;
     loop {
@@ -136,15 +136,29 @@ async fn follow(
             .terminated()
             .present()
             .map(ContainerStateTerminated::exit_code);
-        if !has_printed && (exit_code.is_some() || state.running().exists()) {
-            has_printed = true;
-            print_log(connection, namespace, pod).await?;
+        let pod_name = pod.metadata().name();
+        if copied.is_none() && (exit_code.is_some() || state.running().exists()) {
+            // Losing the output is no reason to stop the program, so a failure waits for its exit.
+            let pod = Object::new("Pod", namespace, pod_name)?;
+            copied = Some(copy_output(connection, &pod).await);
             continue;
         }
-        if let Some(code) = exit_code {
+        if let Some(code) = exit_code
+            && let Some(copied) = copied.take()
+        {
             let reason = state.terminated().reason();
             if !matches!(reason, "" | "Completed" | "Error") {
                 note(&format!("The program was terminated: {reason}."));
+            }
+            let pod = Object::new("Pod", namespace, pod_name)?;
+            match check_is_complete(connection, &pod, copied).await {
+                Ok(()) => {}
+                Err(error) if code == 0 => {
+                    return Err(
+                        error.context("the program succeeded, but its output is incomplete")
+                    );
+                }
+                Err(error) => note(&format!("The program's output is incomplete: {error:#}")),
             }
             return Ok(code);
         }
@@ -167,23 +181,35 @@ async fn follow(
     }
 }
 
-/// Follows a pod's log to its end. Losing the log is no reason to stop the program.
-async fn print_log(connection: &Connection, namespace: &str, pod: Pod<'_>) -> Result<()> {
-    let pod = Object::new("Pod", namespace, pod.metadata().name())?;
-    match copy_log(connection, &pod).await {
-        Ok(0) => {}
-        Ok(missing) => note(&format!(
-            "The program's output is incomplete: {missing} bytes are missing. A log keeps only its latest lines, so write large results to a --volume."
-        )),
-        Err(error) => note(&format!(
-            "The program's output may be incomplete: {error:#}"
-        )),
-    }
-    Ok(())
+/// How much of a program's output has been passed on.
+enum Copied {
+    Bytes(u64),
+    /// A reader such as `head` does not want the rest.
+    Enough,
 }
 
-/// Copies a pod's log to standard output, and returns how many bytes of it never arrived.
-async fn copy_log(connection: &Connection, pod: &Object) -> Result<u64> {
+/// Follows both streams of a pod's log to their end.
+async fn copy_output(connection: &Connection, pod: &Object) -> Result<Copied> {
+    let (stdout, stderr) = tokio::join!(
+        copy_stream(connection, pod, "Stdout", write),
+        // A closed standard error must not end the count, which also covers standard output.
+        copy_stream(connection, pod, "Stderr", |bytes| {
+            write_stderr(bytes);
+            true
+        }),
+    );
+    Ok(match (stdout?, stderr?) {
+        (Copied::Bytes(stdout), Copied::Bytes(stderr)) => Copied::Bytes(stdout + stderr),
+        _ => Copied::Enough,
+    })
+}
+
+async fn copy_stream(
+    connection: &Connection,
+    pod: &Object,
+    stream: &str,
+    write: fn(&[u8]) -> bool,
+) -> Result<Copied> {
     let mut received: u64 = 0;
     let mut has_reader = true;
     let print = |bytes: &[u8]| {
@@ -191,19 +217,36 @@ async fn copy_log(connection: &Connection, pod: &Object) -> Result<u64> {
         has_reader = write(bytes);
         has_reader
     };
-    let path = format!("{}/log?follow=true", pod.path());
+    let path = format!("{}/log?follow=true&stream={stream}", pod.path());
     connection.stream(&path, print).await?;
-    // A reader such as `head` does not want the rest.
-    if !has_reader {
-        return Ok(0);
+    if has_reader {
+        return Ok(Copied::Bytes(received));
     }
-    // The stream does not mark the lines that it skips, so compare its length with the node's
-    // count, which is final only now.
+    Ok(Copied::Enough)
+}
+
+/// Compares what has arrived with the node's count, because a log does not mark the lines that it
+/// skips. The count is final only after the program's exit.
+async fn check_is_complete(
+    connection: &Connection,
+    pod: &Object,
+    copied: Result<Copied>,
+) -> Result<()> {
+    let Copied::Bytes(received) = copied? else {
+        return Ok(());
+    };
     let path = format!("{}/log?tailLines=0", pod.path());
     let headers = connection.headers(&path).await?;
     let written = headers
         .get(OUTPUT_BYTES_HEADER)
         .and_then(|value| value.to_str().ok()?.parse::<u64>().ok())
         .context("the node does not report how much the program has written")?;
-    Ok(written.saturating_sub(received))
+    let missing = written
+        .checked_sub(received)
+        .context("the node has lost count of what the program has written")?;
+    ensure!(
+        missing == 0,
+        "{missing} bytes are missing; a log keeps only its latest lines, so write large results to a --volume"
+    );
+    Ok(())
 }

@@ -2,7 +2,9 @@
 
 use coracle_api::annotations::calls::INSTANCES;
 use coracle_api::annotations::initialize::INITIALIZE;
-use coracle_api::typed::PersistentVolumeClaim;
+use coracle_api::annotations::outgoing::{KEY_VALUE_SCOPE, KEY_VALUE_SERVER};
+use coracle_api::storage::REPLICATED_CLASS;
+use coracle_api::typed::{self, PersistentVolumeClaim};
 use coracle_api::workload::pod::{FUEL, escape_references};
 use serde_json::{Value, json};
 
@@ -23,7 +25,7 @@ impl Workload<'_> {
         let mut objects = self.claims(existing);
         objects.push(self.deployment(image, existing));
         if !self.options.no_service {
-            objects.push(self.service());
+            objects.push(self.service(existing));
         }
         objects.extend(self.options.host.as_deref().map(|host| self.ingress(host)));
         objects
@@ -34,7 +36,10 @@ impl Workload<'_> {
         let mut pod = self.pod_spec(image, existing);
         pod["restartPolicy"] = "Never".into();
         // The pod has no `app` label, so that a Service with the same name does not select it.
-        let spec = json!({"backoffLimit": 0, "ttlSecondsAfterFinished": JOB_TTL_SECONDS, "template": {"spec": pod}});
+        let mut template = json!({"spec": pod});
+        let scope = format!("deployment.{}", self.name);
+        share_data(&mut template, existing.get("Deployment"), &scope);
+        let spec = json!({"backoffLimit": 0, "ttlSecondsAfterFinished": JOB_TTL_SECONDS, "template": template});
         let mut objects = self.claims(existing);
         objects.push(self.object("batch/v1", "Job", spec));
         objects
@@ -95,18 +100,19 @@ impl Workload<'_> {
             .unwrap_or(1)
     }
 
-    pub(super) fn service(&self) -> Value {
+    pub(super) fn service(&self, existing: &Existing) -> Value {
+        let is_published = self.is_published(existing);
         // Target the port by name, so that old pods keep serving while a new port rolls out.
         let mut port = json!({"port": self.port, "targetPort": "main"});
         if let Some(node_port) = self.node_port
-            && !self.options.internal
+            && is_published
         {
             port["nodePort"] = node_port.into();
         }
-        let kind = if self.options.internal {
-            "ClusterIP"
-        } else {
+        let kind = if is_published {
             "NodePort"
+        } else {
+            "ClusterIP"
         };
         let spec = json!({"type": kind, "selector": self.labels(), "ports": [port]});
         self.object("v1", "Service", spec)
@@ -134,8 +140,12 @@ impl Workload<'_> {
         let requests = json!({"storage": size.unwrap_or(VOLUME_SIZE)});
         let mut spec =
             json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": requests}});
-        let current_class = current.spec().storage_class_name();
-        if let Some(class) = options.volume_class.as_deref().or(current_class) {
+        let default_class = if current.spec().exists() {
+            current.spec().storage_class_name()
+        } else {
+            Some(REPLICATED_CLASS)
+        };
+        if let Some(class) = options.volume_class.as_deref().or(default_class) {
             spec["storageClassName"] = class.into();
         }
         let mut claim = self.object("v1", CLAIM, spec);
@@ -213,6 +223,28 @@ impl Workload<'_> {
         let mut object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata});
         object["spec"] = spec;
         object
+    }
+}
+
+/// Gives a Job's pod template the databases and keys of a workload, which may be null. The Job
+/// would otherwise get empty ones, after its generated name. `default_scope` is the workload's
+/// `KIND.NAME`.
+pub(super) fn share_data(template: &mut Value, workload: &Value, default_scope: &str) {
+    let source = typed::Workload(workload).spec().template();
+    let annotations = source.metadata().annotations();
+    let account = source.spec().service_account_name();
+    let mut scope = annotations.get(KEY_VALUE_SCOPE);
+    if matches!(account, "" | "default") {
+        scope = scope.or(Some(default_scope));
+    } else {
+        // The pods of a ServiceAccount that someone has chosen share their data already.
+        template["spec"]["serviceAccountName"] = account.into();
+    }
+    let server = annotations.get(KEY_VALUE_SERVER);
+    for (name, value) in [(KEY_VALUE_SCOPE, scope), (KEY_VALUE_SERVER, server)] {
+        if let Some(value) = value {
+            template["metadata"]["annotations"][name] = value.into();
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 use super::job;
-use super::objects::JOB_TTL_SECONDS;
+use super::objects::{JOB_TTL_SECONDS, share_data};
 use crate::args::{Run, WorkloadOptions};
 use crate::command::object::collection;
 use crate::compose::{
@@ -65,7 +65,11 @@ async fn find_template(
     for kind in WORKLOADS {
         let path = format!("{}?labelSelector={selector}", collection(kind, namespace)?);
         if let Some(workload) = ObjectList(&connection.get(&path).await?).items().first() {
-            return Ok(Some(Workload(workload).spec().template().json().clone()));
+            let mut template = Workload(workload).spec().template().json().clone();
+            let name = Workload(workload).metadata().name();
+            let scope = format!("{}.{name}", kind.to_lowercase());
+            share_data(&mut template, workload, &scope);
+            return Ok(Some(template));
         }
     }
     Ok(None)
@@ -120,7 +124,11 @@ fn adapt(mut template: Value, service: &str, options: &WorkloadOptions) -> Resul
         .map(|word| escape_references(word))
         .collect();
     for variable in &options.env {
-        set_variable(container, &variable.name, &variable.value);
+        set_variable(
+            container,
+            &variable.name,
+            &escape_references(&variable.value),
+        );
     }
     Ok(template)
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use coracle::cli::Verb;
 use coracle::{ApplyOptions, Manifest};
 use coracle_api::typed::Service;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::workload::Workload;
+use super::workload::{Existing, Workload};
 use crate::command::object::Object;
 use crate::command::up::{PortState, once_open};
 use crate::connection::{self, Connection};
@@ -21,16 +21,40 @@ const ALTERNATIVES_MAX: u16 = 32;
 const WAIT: Duration = Duration::from_mins(1);
 
 impl Workload<'_> {
-    fn has_node_port(&self) -> bool {
-        !self.options.no_service && !self.options.internal
+    /// Decides whether the Service has a node port. One that it has stays, because clients may use
+    /// it, unless the program gets its first Ingress.
+    pub(super) fn is_published(&self, existing: &Existing) -> bool {
+        let options = self.options;
+        if options.no_service || options.internal {
+            return false;
+        }
+        if options.publish {
+            return true;
+        }
+        // A node port would let clients past the Ingress's rules.
+        if options.host.is_some() {
+            return existing.has_node_port() && !existing.get("Ingress").is_null();
+        }
+        // Only this machine reaches the temporary cluster of `dev`, which chooses the node port.
+        let is_requested = options.port.is_some() || self.node_port.is_some();
+        !self.is_container || is_requested || existing.has_node_port()
+    }
+
+    /// Fails if a forgotten option would open an internal Service to the network.
+    pub(super) fn check_stays_internal(&self, existing: &Existing) -> Result<()> {
+        let is_internal = !existing.get("Service").is_null() && !existing.has_node_port();
+        ensure!(
+            !is_internal || self.options.publish || !self.is_published(existing),
+            "{} is internal, and would get a port on every machine; nothing was changed\n\
+             Pass --internal to keep it inside the cluster, or --publish to open the port",
+            self.name
+        );
+        Ok(())
     }
 
     /// Moves a new Service to the next node port until the member can open it. The API server
     /// allocates a port that no Service has, but cannot know those of other programs.
     pub(super) async fn avoid_taken_ports(&self, connection: &Connection) -> Result<()> {
-        if !self.has_node_port() {
-            return Ok(());
-        }
         let object = Object::new("Service", self.namespace, &self.name)?;
         let service = connection.get(object.path()).await?;
         let Some(allocated) = Service(&service).spec().ports().next() else {
@@ -54,10 +78,11 @@ impl Workload<'_> {
 
     /// Waits for the node port to open, and returns the report if it does not.
     pub(super) async fn closed_port(&self, connection: &Connection) -> Result<Option<String>> {
-        if !self.has_node_port() {
+        let existing = self.existing(connection).await?;
+        if !self.is_published(&existing) {
             return Ok(None);
         }
-        until_open(connection, self.service()).await
+        until_open(connection, self.service(&existing)).await
     }
 }
 

@@ -7,7 +7,7 @@ use coracle::cli::{mount_path, unmounted_volumes};
 use coracle_api::Quantity;
 use coracle_api::typed::{PersistentVolumeClaim, PodSpec};
 
-use super::workload::{Existing, Workload};
+use super::workload::{Existing, Manager, Workload};
 use crate::compose::{main_container, pod_of};
 use crate::docker::LocalImage;
 use crate::image_volumes::{check_none_is_left_out, claim_name, find_directories};
@@ -114,6 +114,31 @@ impl Workload<'_> {
             note(&format!(
                 "The claim {claim} keeps the image's volume {directory}."
             ));
+        }
+        Ok(())
+    }
+
+    /// Fails if a forgotten option would start the program on an empty directory.
+    pub(super) fn check_stays_mounted(&self, existing: &Existing) -> Result<()> {
+        // The versions of `dev` all have the same options, and it must be able to go back to any.
+        if self.options.unmount || self.manager == Manager::Dev {
+            return Ok(());
+        }
+        let mounts = self.claim_mounts(existing);
+        for current in main_container(existing.get("Deployment")).volume_mounts() {
+            let path = mount_path(current.mount_path());
+            let is_own = |claim: &String| Manager::of(existing.claim(claim)) == Some(self.manager);
+            let Some(claim) = mounted_claim(existing, &path).filter(is_own) else {
+                continue;
+            };
+            let stays =
+                |mount: &ClaimMount| mount.claim == claim && mount_path(&mount.directory) == path;
+            ensure!(
+                mounts.iter().any(stays),
+                "{} keeps the files of {path} on the claim {claim}, and would start without them; nothing was changed\n\
+                 Pass --volume {path} to keep them there, or --unmount if that is intended",
+                self.name
+            );
         }
         Ok(())
     }

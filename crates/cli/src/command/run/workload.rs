@@ -59,7 +59,7 @@ impl Manager {
         }
     }
 
-    fn of(object: &Value) -> Option<Self> {
+    pub(super) fn of(object: &Value) -> Option<Self> {
         let label = AnyObject(object).metadata().labels().get(MANAGED_BY);
         [Self::Run, Self::Dev]
             .into_iter()
@@ -115,6 +115,11 @@ impl Existing {
     pub(super) fn replicas(&self) -> Option<u64> {
         let deployment = typed::Workload(self.get("Deployment"));
         deployment.spec().replicas().map(i64::unsigned_abs)
+    }
+
+    pub(super) fn has_node_port(&self) -> bool {
+        let mut ports = Service(self.get("Service")).spec().ports();
+        ports.any(|port| port.node_port() != 0)
     }
 
     /// Returns a claim, or null.
@@ -224,6 +229,8 @@ pub(crate) struct Workload<'a> {
     pub(crate) node_port: Option<u16>,
     /// The port that the program listens on.
     pub(super) port: u16,
+    /// Whether the program is known to be a container image.
+    pub(super) is_container: bool,
     pub(super) is_built_container: bool,
     pub(super) is_job: bool,
     /// `None` if this machine has not seen the image.
@@ -252,6 +259,7 @@ impl<'a> Workload<'a> {
             name,
             node_port: None,
             port: options.port.unwrap_or(PORT),
+            is_container: false,
             is_built_container: false,
             is_job: false,
             image_volumes: None,
@@ -287,6 +295,7 @@ impl<'a> Workload<'a> {
         if self.options.fuel.is_some() {
             bail!("--fuel applies only to WebAssembly; limit a container with --cpu");
         }
+        self.is_container = true;
         if self.options.port.is_none() && !self.options.no_service {
             self.port = main_port(&image.exposed_ports())?;
         }
@@ -324,6 +333,8 @@ impl<'a> Workload<'a> {
         let objects = self.objects(image, &existing);
         self.check_is_ours(&objects, &existing)?;
         self.check_claims(&existing)?;
+        self.check_stays_mounted(&existing)?;
+        self.check_stays_internal(&existing)?;
         let mut unwanted = existing.kinds_of(self.manager);
         unwanted.retain(|kind| {
             objects
@@ -347,9 +358,8 @@ impl<'a> Workload<'a> {
         identity
             .delete_kinds(connection, &unwanted, ApplyOptions::new())
             .await?;
-        let old_port = Service(existing.get("Service")).spec().ports().next();
         // Clients may know the port that the Service has had.
-        if old_port.is_none_or(|port| port.node_port() == 0) && self.node_port.is_none() {
+        if self.is_published(&existing) && !existing.has_node_port() && self.node_port.is_none() {
             self.avoid_taken_ports(connection).await?;
         }
         identity.note_claims(connection, &existing, &self.claim_mounts(&existing));
@@ -399,13 +409,21 @@ impl<'a> Workload<'a> {
         if self.options.no_service {
             return Ok(());
         }
-        let service = Object::new("Service", self.namespace, &self.name)?;
-        up::print_addresses(connection, host, &connection.get(service.path()).await?).await?;
-        if self.options.internal {
+        let existing = self.existing(connection).await?;
+        up::print_addresses(connection, host, existing.get("Service")).await?;
+        let options = self.options;
+        if !existing.has_node_port() {
             print_line(&format!(
                 "Service {0}: {0}.{1}:{2}, only inside the cluster",
                 self.name, self.namespace, self.port
             ));
+            if !options.internal && options.host.is_none() {
+                note("To open a port on every machine, pass --publish.");
+            }
+        } else if options.host.is_some() && !options.publish {
+            note(
+                "The port from an earlier run stays open beside the Ingress; --internal closes it.",
+            );
         }
         Ok(())
     }

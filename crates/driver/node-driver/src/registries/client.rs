@@ -1,4 +1,4 @@
-//! Pushes images, and finds the current user's registry credentials in Docker's configuration.
+//! Pushes images, resolves tags, and finds the current user's registry credentials in Docker's configuration.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use coracle_node::Keyring;
 use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{Login, canonical_image_name};
 use docker_credential::{CredentialRetrievalError, DockerCredential};
+use futures_util::future::BoxFuture;
 
 use super::Registries;
 
@@ -35,6 +36,21 @@ pub async fn push_image(
     let logins = user_logins(name).await;
     let pushed = coracle_images::push(&registries.0, &logins, name, bytes, created).await;
     pushed.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))
+}
+
+/// Returns the digest that a name stands for now, or `None` if the image is not WebAssembly.
+/// Credentials come from Docker's configuration.
+///
+/// # Errors
+///
+/// Fails if the registry cannot be asked, lacks the image or denies access.
+pub fn wasm_digest(name: &str) -> BoxFuture<'_, Result<Option<String>, Error>> {
+    Box::pin(async move {
+        let logins = user_logins(name).await;
+        let registries = Registries::default();
+        let found = coracle_images::wasm_digest(&registries.0, &logins, name).await;
+        found.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))
+    })
 }
 
 /// Returns the current user's credentials for an image, from Docker's configuration and credential

@@ -353,6 +353,38 @@ impl Fetcher {
     }
 }
 
+/// Returns the digest that a name stands for now, or `None` if the image is not WebAssembly.
+///
+/// # Errors
+///
+/// Fails if the name is invalid, or if no registry has the image or grants access.
+pub fn wasm_digest<'a>(
+    registries: &'a Registries,
+    logins: &'a [Login],
+    name: &'a str,
+) -> BoxFuture<'a, Result<Option<String>, ImageError>> {
+    Box::pin(async move {
+        let canonical = canonical_image_name(name)
+            .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
+        // Nothing is downloaded, so the directory is not used.
+        let fetcher = Fetcher::new(registries.clone(), PathBuf::new());
+        let found = fetcher.resolve(name, &canonical, logins).await?;
+        match check_is_wasm(&found).await {
+            Ok(()) => Ok(Some(found.digest)),
+            Err(FetchError::Refused(_)) => Ok(None),
+            Err(FetchError::Failed(reason)) => Err(ImageError::Pull(reason)),
+        }
+    })
+}
+
+async fn check_is_wasm(found: &Found) -> Result<(), FetchError> {
+    let manifest = image_manifest(found, artifact::choose).await?;
+    if let Plan::Config { marked } = artifact::plan(&manifest)? {
+        artifact::entry(&config(found, &manifest.config).await?, marked)?;
+    }
+    Ok(())
+}
+
 /// The reason why an image's contents could not be fetched.
 #[derive(Debug)]
 pub(super) enum FetchError {
