@@ -85,9 +85,6 @@ async fn add(add: UserAdd) -> Result<()> {
         output.report(
             "Roles decide what the user may do: `kubectl create clusterrolebinding` grants one everywhere, and `kubectl create rolebinding` in one namespace.",
         );
-        output.report(
-            "A user that may create pods can access the nodes' files. `--namespace NAME` gives the user a namespace that forbids that.",
-        );
     }
     Ok(())
 }

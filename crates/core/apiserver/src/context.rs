@@ -132,7 +132,22 @@ impl<'a> Context<'a> {
     /// Namespace itself.
     pub(crate) fn may_cluster_wide(&self, verbs: &[&str], subresource: &str) -> bool {
         let of = &self.resource.group_resource;
-        let name = self.path.name.as_str();
+        self.is_granted_cluster_wide(verbs, of, &self.path.name, subresource)
+    }
+
+    /// Like [`Self::may_cluster_wide`], for changing a Namespace.
+    pub(crate) fn may_update_namespace(&self, name: &str, subresource: &str) -> bool {
+        let of = &coracle_api::resources::NAMESPACES;
+        self.is_granted_cluster_wide(&["update", "patch"], of, name, subresource)
+    }
+
+    fn is_granted_cluster_wide(
+        &self,
+        verbs: &[&str],
+        of: &coracle_api::GroupResource,
+        name: &str,
+        subresource: &str,
+    ) -> bool {
         // The namespace is left empty, so that only ClusterRoleBindings apply.
         let attributes = ResourceAttributes {
             group: &of.group,

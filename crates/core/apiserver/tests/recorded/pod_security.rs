@@ -273,3 +273,48 @@ fn a_namespace_admin_cannot_lower_its_level() {
         200
     );
 }
+
+#[test]
+fn only_an_administrator_gets_the_files_of_a_real_node_in_a_namespace_without_a_level() {
+    const WORKLOADS: &str = "/api/v1/namespaces/safe/replicationcontrollers";
+    const NAMESPACE: &str = "/api/v1/namespaces/safe";
+    let mut server = server(&[]);
+    let ann = server.user("ann", &["*"], "*", Some("safe"));
+    let code = |server: &mut Server, method, path: &str, body: Value| {
+        server.send_as(&ann, method, path, body).status
+    };
+    let mounts = json!({"volumes": [{"name": "v", "hostPath": {"path": "/home"}}]});
+    let mounting = |name: &str| pod(name, mounts.clone());
+    // Without a real node, there is nothing to protect.
+    assert_eq!(code(&mut server, Method::Post, PODS, mounting("a")), 201);
+
+    let node = json!({"metadata": {"name": "laptop"}});
+    server.ok(Method::Post, "/api/v1/nodes", node);
+    assert_eq!(code(&mut server, Method::Post, PODS, mounting("b")), 403);
+    let container = json!({"name": "c", "image": "i:1", "securityContext": {"privileged": true}});
+    let privileged = pod("b", json!({"containers": [container]}));
+    assert_eq!(code(&mut server, Method::Post, PODS, privileged), 403);
+    let plain = pod("plain", json!({}));
+    assert_eq!(code(&mut server, Method::Post, PODS, plain), 201);
+
+    let labels = json!({"app": "web"});
+    let template = json!({"metadata": {"labels": labels}, "spec": mounting("")["spec"]});
+    let spec = json!({"selector": labels, "template": template});
+    let web = json!({"metadata": {"name": "web"}, "spec": spec});
+    assert_eq!(code(&mut server, Method::Post, WORKLOADS, web.clone()), 403);
+    server.ok(Method::Post, WORKLOADS, web);
+    let path = format!("{WORKLOADS}/web");
+    let scaled = json!({"spec": {"replicas": 2}});
+    assert_eq!(code(&mut server, Method::Patch, &path, scaled), 200);
+    let containers = json!([{"name": "c", "image": "i:2"}]);
+    let other = json!({"spec": {"template": {"spec": {"containers": containers}}}});
+    assert_eq!(code(&mut server, Method::Patch, &path, other), 403);
+
+    let label = json!({"metadata": {"labels": named(&[("enforce", "privileged")])}});
+    assert_eq!(
+        code(&mut server, Method::Patch, NAMESPACE, label.clone()),
+        403
+    );
+    assert_eq!(server.merge(NAMESPACE, label).status, 200);
+    assert_eq!(code(&mut server, Method::Post, PODS, mounting("b")), 201);
+}

@@ -2,12 +2,14 @@
 //!
 //! Pods that violate the `enforce` level are rejected. Violations of `audit` go to the audit log
 //! and violations of `warn` to the client; both also apply to objects with a pod template. A
-//! cluster setting gives the level to enforce in namespaces without an `enforce` label.
+//! cluster setting gives the level to enforce in namespaces without an `enforce` label. If it gives
+//! none, the rule in `unlabeled` applies.
 //!
 //! The rules and messages follow `k8s.io/pod-security-admission` 0.36.
 
 mod checks;
 mod policy;
+mod unlabeled;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +58,7 @@ pub(super) fn admit(
 ) -> Result<(), Status> {
     let subresource = context.path.subresource.as_str();
     if context.is_core("namespaces") {
+        unlabeled::admit_namespace(context, object, old)?;
         return admit_namespace(context, object, old);
     }
     let Some(template) = context
@@ -82,6 +85,7 @@ pub(super) fn admit(
     let Some(namespace) = namespace else {
         return Ok(());
     };
+    unlabeled::admit_template(context, namespace, object, old)?;
     let default = default_level(context, &context.path.namespace);
     let (policy, errors) = Policy::of(default, |label| {
         namespace.metadata().labels.get(label).map(String::as_str)
@@ -196,7 +200,7 @@ fn admit_namespace(
     if let Some((Policy { enforce, .. }, _)) = before
         && enforce.level != Level::Privileged
         && (policy.enforce.level < enforce.level || policy.enforce.version < enforce.version)
-        && !context.may_cluster_wide(&["update", "patch"], &context.path.subresource)
+        && !context.may_update_namespace(name, &context.path.subresource)
     {
         let user = &context.request.user.name;
         let requested = policy.enforce;
