@@ -191,6 +191,17 @@ fn check_dns_config(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         if text(option, "name").is_empty() {
             causes.required(&at, "must not be empty");
         }
+        // Kubernetes accepts a line break, which adds a line to the pod's `resolv.conf`.
+        for field in ["name", "value"] {
+            let given = text(option, field);
+            if given.contains(char::is_control) {
+                causes.invalid(
+                    &at.child(field),
+                    given,
+                    "must not contain control characters",
+                );
+            }
+        }
     }
 }
 
@@ -365,6 +376,18 @@ mod tests {
                 "spec.initContainers[2].restartPolicy: Unsupported value: \"Sometimes\": supported values: \"Always\", \
                  \"Never\", \"OnFailure\"",
             ]
+        );
+    }
+
+    #[test]
+    fn a_resolver_option_cannot_add_a_line() {
+        let mut spec = with(&json!({}));
+        spec["dnsConfig"] =
+            json!({"options": [{"name": "ndots", "value": "1\nnameserver 192.0.2.1"}]});
+        let texts = errors(spec);
+        assert!(
+            texts[0].starts_with("spec.dnsConfig.options[0].value: Invalid value"),
+            "{texts:?}"
         );
     }
 
