@@ -497,3 +497,17 @@ async fn a_jump_of_the_wall_clock_ends_a_deadline_and_may_go_back() {
     cluster.faults().set_time(before).unwrap();
     assert_eq!(cluster.now(), before);
 }
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "the controller has panicked: a wrong assumption")]
+async fn a_panic_of_a_controller_fails_its_test() {
+    let cluster = builder().start().await.unwrap();
+    let (started, mut starts) = mpsc::unbounded_channel();
+    let _operator = cluster.controller("operator", move |_| -> std::future::Pending<()> {
+        started.send(()).unwrap();
+        panic!("a wrong assumption")
+    });
+    // The second start shows that the first one has ended.
+    starts.recv().await;
+    starts.recv().await;
+}

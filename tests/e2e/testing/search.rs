@@ -13,6 +13,7 @@ tests! {
     a_search_that_a_limit_cuts_short_exits_with_2_until_that_is_accepted: [Program("python3"), Busy],
     an_interrupted_search_leaves_no_process_and_no_file: [Program("python3")],
     a_program_that_cannot_start_fails_the_search_with_its_output: [],
+    a_program_that_ignores_the_variable_does_not_find_the_users_kubeconfig: [],
     a_program_that_starts_too_slowly_fails_the_search_with_the_option_to_raise: [],
 }
 
@@ -162,4 +163,14 @@ fn a_program_that_starts_too_slowly_fails_the_search_with_the_option_to_raise() 
     assert_eq!(failed.code, Some(2), "{failed:?}");
     let advice = "within 1s; if it needs longer, raise --start-timeout";
     assert!(failed.stderr.contains(advice), "{failed:?}");
+}
+
+fn a_program_that_ignores_the_variable_does_not_find_the_users_kubeconfig() {
+    let user = project();
+    std::fs::create_dir(user.path(".kube")).unwrap();
+    user.write(".kube/config", "current-context: production");
+    user.write("operator.sh", "cat ~/.kube/config >found");
+    finish(coracle(&user, &format!("{SEARCH} sh operator.sh"))).fails();
+    let found = std::fs::read_to_string(user.path("found")).unwrap();
+    assert!(found.contains(r#""current-context": "search""#), "{found}");
 }

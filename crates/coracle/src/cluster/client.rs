@@ -64,6 +64,8 @@ impl Cluster {
     /// [crash](crate::testing::Fault::crash), a panic or a return, the function is called again
     /// with a new client. The old client then sends no more requests, even from tasks that the
     /// controller spawned.
+    ///
+    /// If the function has panicked, dropping the returned client panics too, which fails the test.
     pub fn controller<F>(
         &self,
         user: &str,

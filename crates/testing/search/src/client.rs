@@ -114,6 +114,19 @@ impl fmt::Display for ClientRequest {
     }
 }
 
+/// A controller runs in a task of its own, so its panic would not reach the test otherwise.
+impl Drop for TestClient {
+    fn drop(&mut self) {
+        if let Some(message) = self.controller.as_ref().and_then(Supervisor::first_panic) {
+            // A second panic would abort the process, and hide the test's own failure.
+            assert!(
+                std::thread::panicking(),
+                "the controller has panicked: {message}"
+            );
+        }
+    }
+}
+
 impl TestClient {
     /// A client that sends its requests as `user`, without a controller.
     #[doc(hidden)]

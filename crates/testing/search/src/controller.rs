@@ -125,6 +125,8 @@ struct Shared {
     stop: CancellationToken,
     /// Why the controller cannot run at all. `stop` is canceled once this is set.
     failure: Mutex<Option<Error>>,
+    /// The message of the first panic.
+    panic: Mutex<Option<String>>,
 }
 
 impl Supervisor {
@@ -135,6 +137,7 @@ impl Supervisor {
             current: current.collect(),
             stop: stop.clone(),
             failure: Mutex::new(None),
+            panic: Mutex::new(None),
         });
         for index in 0..replicas {
             let replica = Arc::clone(&shared).supervise(link.clone(), Arc::clone(start), index);
@@ -148,6 +151,10 @@ impl Supervisor {
         for current in &self.0.current {
             current.lock().cancel();
         }
+    }
+
+    pub(crate) fn first_panic(&self) -> Option<String> {
+        self.0.panic.lock().clone()
     }
 
     /// Returns only if the controller cannot run at all.
@@ -196,7 +203,11 @@ impl Shared {
                     self.stop.cancel();
                     return;
                 }
-                Some(Err(panic)) => Some(format!("panics: {}", panic_text(&*panic))),
+                Some(Err(panic)) => {
+                    let text = panic_text(&*panic);
+                    self.panic.lock().get_or_insert_with(|| text.to_owned());
+                    Some(format!("panics: {text}"))
+                }
                 None => None,
             };
             if let Some(words) = exit {

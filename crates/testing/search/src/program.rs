@@ -1,9 +1,10 @@
 //! A controller in another process. Each start gets its own socket and kubeconfig, so the server
 //! knows which process a request comes from.
 
+use std::fs::OpenOptions;
 use std::io::{self, BufRead as _, BufReader, PipeReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -19,7 +20,7 @@ use coracle_os::process::ProcessGroup;
 use coracle_server::fault::injector::{Injector, Record, Recorded};
 use futures_util::FutureExt as _;
 use serde_json::json;
-use tempfile::TempPath;
+use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::controller::{Instance, Link, Start};
@@ -30,6 +31,19 @@ use super::run::{Scenario, StartCluster};
 /// In an argument, these stand for the path of the kubeconfig and for a free port.
 const KUBECONFIG: &str = "{kubeconfig}";
 const PORT: &str = "{port}";
+/// Where clients look for a kubeconfig in the home directory.
+const KUBECONFIG_IN_HOME: &str = ".kube/config";
+/// The variables that would lead a client to another cluster, or to the user's settings. If the
+/// search itself runs in a pod, clients would prefer that pod's cluster.
+const REMOVED_VARIABLES: [&str; 7] = [
+    "KUBERNETES_SERVICE_HOST",
+    "KUBERNETES_SERVICE_PORT",
+    "KUBERNETES_MASTER",
+    "XDG_CONFIG_HOME",
+    "XDG_DATA_HOME",
+    "HOMEDRIVE",
+    "HOMEPATH",
+];
 
 /// How long the last lines of a process may take to arrive.
 const OUTPUT_WAIT: Duration = Duration::from_secs(1);
@@ -83,11 +97,11 @@ impl Program {
         let link = &instance.link;
         let listener = link.connector.listen(instance.info())?;
         let token = token(link).await?;
-        let kubeconfig = write_kubeconfig(&listener, &token, link.namespace())
+        let home = make_home(&listener, &token, link.namespace())
             .map_err(|source| failure("cannot write a kubeconfig", &source))?;
         let place = link.injector.end();
         let Process { mut group, reader } = self
-            .spawn(&kubeconfig, &link.injector)
+            .spawn(home.path(), &link.injector)
             .map_err(|source| failure(&format!("cannot start {}", self.path), &source))?;
         let status = tokio::select! {
             biased;
@@ -137,15 +151,22 @@ impl Program {
         Ok(())
     }
 
-    fn spawn(&self, kubeconfig: &Path, injector: &Arc<Injector>) -> io::Result<Process> {
+    fn spawn(&self, home: &Path, injector: &Arc<Injector>) -> io::Result<Process> {
         let (output, writer) = io::pipe()?;
         let mut command = Command::new(&self.path);
+        for name in REMOVED_VARIABLES {
+            command.env_remove(name);
+        }
+        if let Some(packages) = python_user_base() {
+            command.env("PYTHONUSERBASE", packages);
+        }
+        let kubeconfig = home.join(KUBECONFIG_IN_HOME);
         command
-            .args(expand(&self.arguments, kubeconfig)?)
-            .env("KUBECONFIG", kubeconfig)
-            // If the search itself runs in a pod, clients would prefer that pod's cluster.
-            .env_remove("KUBERNETES_SERVICE_HOST")
-            .env_remove("KUBERNETES_SERVICE_PORT")
+            .args(expand(&self.arguments, &kubeconfig)?)
+            .env("KUBECONFIG", &kubeconfig)
+            // A program that ignores that variable must not find the user's real cluster.
+            .env("HOME", home)
+            .env("USERPROFILE", home)
             // Python buffers its output to a pipe, and would lose it in a crash.
             .env("PYTHONUNBUFFERED", "1")
             .stdin(Stdio::null())
@@ -159,6 +180,15 @@ impl Program {
             .spawn(move || record_output(output, &injector, echo))?;
         Ok(Process { group, reader })
     }
+}
+
+/// Returns where `pip install --user` has put packages, which Python derives from the home
+/// directory on Linux.
+fn python_user_base() -> Option<PathBuf> {
+    if !cfg!(target_os = "linux") || std::env::var_os("PYTHONUSERBASE").is_some() {
+        return None;
+    }
+    Some(std::env::home_dir()?.join(".local"))
 }
 
 fn failure(what: &str, source: &io::Error) -> Error {
@@ -190,8 +220,8 @@ async fn token(link: &Link) -> ClusterResult<String> {
     Ok(token.to_owned())
 }
 
-/// Writes a file that only this user can read, and that is deleted when the path is dropped.
-fn write_kubeconfig(listener: &TestListener, token: &str, namespace: &str) -> io::Result<TempPath> {
+/// Creates a home directory with a kubeconfig that only this user can read.
+fn make_home(listener: &TestListener, token: &str, namespace: &str) -> io::Result<TempDir> {
     let cluster = json!({
         "server": format!("https://{}", listener.address),
         "certificate-authority-data": STANDARD.encode(&listener.ca),
@@ -205,9 +235,12 @@ fn write_kubeconfig(listener: &TestListener, token: &str, namespace: &str) -> io
         "contexts": [{"name": "search", "context": context}],
         "current-context": "search",
     });
-    let mut file = tempfile::NamedTempFile::with_prefix("coracle-kubeconfig-")?;
+    let home = TempDir::with_prefix("coracle-home-")?;
+    let path = home.path().join(KUBECONFIG_IN_HOME);
+    std::fs::create_dir(home.path().join(".kube"))?;
+    let mut file = coracle_os::private::open(OpenOptions::new().write(true), &path)?;
     file.write_all(format!("{config:#}\n").as_bytes())?;
-    Ok(file.into_temp_path())
+    Ok(home)
 }
 
 /// Replaces the placeholders in arguments. Each placeholder for a port gets a different one.
