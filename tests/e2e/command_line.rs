@@ -4,6 +4,7 @@ pub(crate) mod advice;
 pub(crate) mod cli;
 pub(crate) mod compose;
 pub(crate) mod dashboard;
+pub(crate) mod defaults;
 pub(crate) mod develop;
 pub(crate) mod diagnosis;
 pub(crate) mod everyday;
@@ -20,6 +21,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     cli::TESTS,
     compose::TESTS,
     dashboard::TESTS,
+    defaults::TESTS,
     develop::TESTS,
     diagnosis::TESTS,
     everyday::TESTS,

@@ -19,7 +19,7 @@ tests! {
     a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images: [],
     a_job_prints_its_output_returns_its_exit_code_and_keeps_its_volume: [],
     fuel_and_memory_each_stop_the_runaway_example: [],
-    a_job_says_how_much_of_its_output_is_missing: [],
+    a_job_keeps_its_streams_apart_and_fails_if_output_is_missing: [],
     a_job_runs_even_if_another_run_removes_its_image: [Kubectl],
     a_job_is_compiled_and_optimized_once_although_each_run_removes_its_image: [],
     dev_serves_each_build_and_keeps_the_last_one_that_worked: [],
@@ -67,7 +67,7 @@ fn a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images() {
     assert_eq!(ingress["spec"]["rules"][0]["host"], "web.example.com");
 
     fs::write(cluster.path("web.wasm"), web(2)).expect("a file is written");
-    let again = coracle(&format!("run web.wasm {WEB}")).ok();
+    let again = coracle(&format!("run web.wasm {WEB} --publish")).ok();
     assert!(
         again.contains("ingress.networking.k8s.io/web deleted"),
         "{again}"
@@ -195,24 +195,31 @@ fn fuel_and_memory_each_stop_the_runaway_example() {
     assert!(run("--cpu 0").fails().contains("a positive number"));
 }
 
-fn a_job_says_how_much_of_its_output_is_missing() {
+fn a_job_keeps_its_streams_apart_and_fails_if_output_is_missing() {
     let cluster = Cluster::up();
-    cluster.write("small.wat", &Guest::new().print("no newline").wat());
+    cluster.write(
+        "small.wat",
+        &Guest::new()
+            .complain("a remark\n")
+            .print("no newline")
+            .wat(),
+    );
     let small = coracle(&cluster, "run small.wat --job");
     assert_eq!(small.stdout, "no newline");
-    assert!(!small.stderr.contains("incomplete"), "{small:?}");
+    assert!(small.stderr.contains("a remark\n"), "{small:?}");
+    small.ok();
 
     // Each line's prefix counts toward the log's limit, so these 30,000 empty lines exceed it.
     let lines = "\n".repeat(1_000);
     let burst = (0..30).fold(Guest::new(), |guest, _| guest.print(&lines));
     cluster.write("burst.wat", &burst.wat());
     let ran = coracle(&cluster, "run burst.wat --job");
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
     assert_eq!(ran.stdout.trim(), "");
     // Nothing is missing in the rare case that the command keeps up.
     let missing = 30_000 - ran.stdout.len();
     let is_told = ran.stderr.contains(&format!("{missing} bytes are missing"));
     assert_eq!(is_told, missing > 0, "{missing}: {}", ran.stderr);
+    assert_eq!(ran.code, Some(i32::from(missing > 0)), "{}", ran.stderr);
 }
 
 fn a_job_runs_even_if_another_run_removes_its_image() {

@@ -138,6 +138,13 @@ impl Guest {
         self
     }
 
+    /// Prints a string to stderr.
+    pub(crate) fn complain(mut self, text: &str) -> Self {
+        let at = self.text(text);
+        let _ = writeln!(self.steps, "(call $print_to (i32.const 2) {at})");
+        self
+    }
+
     /// Prints the environment, one variable per line.
     pub(crate) fn environment(mut self) -> Self {
         self.steps.push_str("(call $environment)\n");

@@ -108,6 +108,11 @@ fn run_builds_a_dockerfile_and_rolls_out_a_rebuilt_image() {
             (response.text == text).then_some(()).ok_or(response)
         });
     }
+    let service = cluster.get(&format!("/api/v1/namespaces/default/services/{name}"));
+    assert_eq!(
+        service["spec"]["type"], "ClusterIP",
+        "nobody asked for a port"
+    );
     let again = cluster.coracle(&["run", &project]).ok();
     assert!(
         again.contains(&format!("deployment.apps/{name} unchanged")),

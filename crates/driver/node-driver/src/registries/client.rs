@@ -49,7 +49,7 @@ pub fn wasm_digest(name: &str) -> BoxFuture<'_, Result<Option<String>, Error>> {
         let logins = user_logins(name).await;
         let registries = Registries::default();
         let found = coracle_images::wasm_digest(&registries.0, &logins, name).await;
-        found.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))
+        found.map_err(|error| Error::new(ErrorKind::Invalid, error.into_message(name)))
     })
 }
 

@@ -1,0 +1,175 @@
+//! What commands do without options must neither lose data nor expose it.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, CommandOutput, Guest, Registry, eventually};
+use crate::tests;
+
+tests! {
+    a_member_has_no_join_token_in_its_arguments: [],
+    commands_find_the_context_in_a_later_file_of_the_list: [],
+    a_job_has_the_data_of_the_program_with_its_name: [],
+    running_again_neither_publishes_nor_unmounts_unless_asked: [],
+    a_host_opens_no_node_port_but_keeps_that_of_an_earlier_run: [],
+    a_new_claim_is_replicated_and_an_existing_one_keeps_its_class: [],
+    a_tag_that_is_pushed_again_rolls_out: [Registry],
+    no_text_of_others_controls_the_terminal: [],
+}
+
+const WEB: &str = "run coracle.dev/examples/web:v1 --port 3000
+    -e DB_HOST=db -e DB_USER=express -e DB_PASSWORD=correct-horse";
+
+fn coracle(cluster: &Cluster, line: &str) -> CommandOutput {
+    cluster.coracle(&line.split_whitespace().collect::<Vec<_>>())
+}
+
+fn node_port(cluster: &Cluster) -> Option<u64> {
+    let service = cluster.get("/api/v1/namespaces/default/services/web");
+    service["spec"]["ports"][0]["nodePort"].as_u64()
+}
+
+fn a_member_has_no_join_token_in_its_arguments() {
+    let cluster = Cluster::up();
+    let token = coracle(&cluster, "token create").ok();
+    let member = cluster.joined(token.trim(), &[]);
+    let arguments = fs::read_to_string(format!("/proc/{}/cmdline", member.pid())).unwrap();
+    assert!(arguments.contains("join"), "{arguments}");
+    assert!(!arguments.contains(token.trim()), "{arguments}");
+}
+
+fn commands_find_the_context_in_a_later_file_of_the_list() {
+    let cluster = Cluster::up();
+    let list = std::env::join_paths([cluster.path("missing"), cluster.kubeconfig()]).unwrap();
+    for name in ["list", "kubeconfig"] {
+        let mut command = cluster.coracle_command(&[name]);
+        command.env("KUBECONFIG", &list);
+        crate::harness::finish(command).ok();
+    }
+    assert!(!cluster.path("missing").exists());
+}
+
+fn a_job_has_the_data_of_the_program_with_its_name() {
+    let cluster = Cluster::up();
+    cluster.write("spin.toml", crate::data::sqlite::MANIFEST);
+    fs::write(
+        cluster.path("sqlite.wasm"),
+        crate::harness::test_guest("examples/sqlite"),
+    )
+    .unwrap();
+    coracle(&cluster, "run spin.toml").ok();
+    cluster
+        .coracle(&["sql", "deployment/todo", "CREATE TABLE items (title)"])
+        .ok();
+
+    cluster.write("task.wat", &Guest::new().forever().wat());
+    let mut job = cluster.coracle_command(&["run", "task.wat", "--job", "--name", "todo"]);
+    let mut job = job.spawn().unwrap();
+    let pod = eventually("the Job has a pod", || {
+        let pods = cluster.get("/api/v1/namespaces/default/pods?labelSelector=job-name");
+        let name = pods["items"][0]["metadata"]["name"].as_str();
+        name.map(|name| format!("pod/{name}"))
+            .ok_or("there is none")
+    });
+    let selected = cluster.coracle(&["sql", &pod, "SELECT title FROM items"]);
+    job.kill().and_then(|()| job.wait()).unwrap();
+    selected.ok();
+}
+
+fn running_again_neither_publishes_nor_unmounts_unless_asked() {
+    const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/web";
+    let cluster = Cluster::up();
+    let run = |options: &str| coracle(&cluster, &format!("{WEB} {options}"));
+    run("--internal --volume /data").ok();
+    let before = cluster.get(DEPLOYMENT)["spec"].clone();
+    for (options, advice) in [
+        ("--volume /data", "--publish"),
+        ("--internal", "--unmount"),
+        ("--internal --volume /other", "--unmount"),
+    ] {
+        let error = run(options).fails();
+        assert!(error.contains(advice), "{error}");
+    }
+    assert_eq!(cluster.get(DEPLOYMENT)["spec"], before);
+    assert_eq!(node_port(&cluster), None);
+
+    run("--internal --volume /data/").ok();
+    run("--publish --unmount").ok();
+    assert!(node_port(&cluster).is_some());
+    let pod = &cluster.get(DEPLOYMENT)["spec"]["template"]["spec"];
+    assert_eq!(pod["volumes"], Value::Null);
+}
+
+fn a_host_opens_no_node_port_but_keeps_that_of_an_earlier_run() {
+    let mut cluster = Cluster::not_started();
+    let any_port = format!("{}:0", cluster.ip());
+    cluster.start(&["--listen", &any_port, "--ingress-http", &any_port]);
+    let run = |options: &str| coracle(&cluster, &format!("{WEB} {options}")).ok();
+    run("");
+    run("--host web.example.com");
+    assert_eq!(node_port(&cluster), None);
+
+    run("--host web.example.com --publish");
+    let port = node_port(&cluster).unwrap();
+    run("--host web.example.com");
+    assert_eq!(node_port(&cluster), Some(port));
+}
+
+fn a_new_claim_is_replicated_and_an_existing_one_keeps_its_class() {
+    let cluster = Cluster::up();
+    let class = |name: &str| cluster.field(&format!("pvc/{name}"), "/spec/storageClassName");
+    coracle(&cluster, &format!("{WEB} --volume /data")).ok();
+    assert_eq!(class("web"), "replicated");
+    let status = coracle(&cluster, "status").reported();
+    assert!(
+        status.contains("No scheduled backup: default/web."),
+        "{status}"
+    );
+
+    let old = format!("{WEB} --name old --volume /data");
+    coracle(&cluster, &format!("{old} --volume-class local")).ok();
+    coracle(&cluster, &old).ok();
+    assert_eq!(class("old"), "local");
+}
+
+fn a_tag_that_is_pushed_again_rolls_out() {
+    let registry = Registry::open();
+    let cluster = Cluster::up();
+    let run = format!("run {}/idle:1 --no-service", registry.host);
+    for version in ["first", "second"] {
+        let program = Guest::new().print(&format!("{version}\n")).forever();
+        registry.push("idle:1", &program.wat()).ok();
+        coracle(&cluster, &run).ok();
+        super::develop::until_contains(version, || coracle(&cluster, "logs idle").stdout);
+    }
+    let again = coracle(&cluster, &run).ok();
+    assert!(again.contains("deployment.apps/idle unchanged"), "{again}");
+}
+
+fn no_text_of_others_controls_the_terminal() {
+    const HOSTILE: &str = "a\u{1b}[2Jb\u{202e}";
+    let cluster = Cluster::up();
+    cluster
+        .coracle(&["token", "create", "--description", HOSTILE])
+        .ok();
+    let containers = json!([{"name": "c", "image": "a\u{202e}"}]);
+    let spec = json!({"schedulerName": "none", "containers": containers});
+    cluster.create("pod/odd", json!({"spec": spec}));
+    coracle(&cluster, WEB).ok();
+    let planted = format!(
+        "CREATE TABLE t (x);
+         CREATE TRIGGER r BEFORE INSERT ON t BEGIN SELECT RAISE(FAIL, '{HOSTILE}'); END;
+         INSERT INTO t VALUES (1)"
+    );
+    for text in [
+        coracle(&cluster, "token list").ok(),
+        coracle(&cluster, "list").ok(),
+        cluster
+            .coracle(&["sql", "deployment/web", &planted])
+            .fails(),
+    ] {
+        assert!(text.contains("\\u{202e}"), "{text:?}");
+        assert!(!text.contains(['\u{1b}', '\u{202e}']), "{text:?}");
+    }
+}
