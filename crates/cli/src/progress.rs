@@ -165,7 +165,7 @@ fn show(
             .iter()
             .map(|(title, text)| format!("{title}: {text}"))
             .collect();
-        bar.set_message(lines.join("; "));
+        bar.set_message(crate::terminal::printable(&lines.join("; ")));
         return;
     }
     for (title, text) in states

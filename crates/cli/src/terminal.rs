@@ -1,11 +1,15 @@
 //! Terminal output and the CLI's own log.
 
+mod filter;
+
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
 use clap::ValueEnum;
 use clap::builder::styling::{AnsiColor, Style};
 use tracing_subscriber::EnvFilter;
+
+pub(crate) use filter::one_line;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
@@ -35,7 +39,20 @@ pub(crate) fn check_stdout() -> anyhow::Result<()> {
 
 /// Prints a line to stdout. Unlike `println!`, it leaves write errors to [`check_stdout`].
 pub(crate) fn print_line(line: &str) {
-    write(format!("{line}\n").as_bytes());
+    write(format!("{}\n", printable(line)).as_bytes());
+}
+
+/// Escapes what a terminal would act on, except for the colors of [`paint`].
+pub(crate) fn printable(text: &str) -> String {
+    let mut colors = Vec::new();
+    if text.contains('\u{1b}') && supports_color() {
+        for style in [Tone::Strong, Tone::Good, Tone::Warning, Tone::Bad].map(Tone::style) {
+            colors.extend([format!("{style}"), format!("{style:#}")]);
+        }
+        // One style may begin with the sequence of another.
+        colors.sort_by_key(|sequence| std::cmp::Reverse(sequence.len()));
+    }
+    filter::message(text, &colors)
 }
 
 /// Prints a table to stdout. The first row is the header.
@@ -55,7 +72,10 @@ pub(crate) fn columns<Row: AsRef<[String]>>(rows: &[Row]) -> Vec<String> {
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row.as_ref()) {
             // `format!` panics at a greater width.
-            *width = cell.chars().count().clamp(*width, u16::MAX.into());
+            *width = one_line(cell)
+                .chars()
+                .count()
+                .clamp(*width, u16::MAX.into());
         }
     }
     let line = |row: &Row| {
@@ -63,7 +83,7 @@ pub(crate) fn columns<Row: AsRef<[String]>>(rows: &[Row]) -> Vec<String> {
             .as_ref()
             .iter()
             .zip(widths.iter().copied())
-            .map(|(cell, width)| format!("{cell:width$}"))
+            .map(|(cell, width)| format!("{:width$}", one_line(cell)))
             .collect();
         cells.join("   ").trim_end().to_owned()
     };
@@ -84,7 +104,8 @@ pub(crate) fn print_documents(output: Output, documents: &[serde_json::Value]) {
             .collect::<Vec<_>>()
             .join("---\n"),
     };
-    print_line(text.trim_end());
+    // The filter would change the values.
+    write(format!("{}\n", text.trim_end()).as_bytes());
 }
 
 /// The meaning of a color. The text must convey the same meaning without it.
@@ -96,15 +117,23 @@ pub(crate) enum Tone {
     Bad,
 }
 
+impl Tone {
+    fn style(self) -> Style {
+        match self {
+            Self::Strong => Style::new().bold(),
+            Self::Good => AnsiColor::Green.on_default(),
+            Self::Warning => AnsiColor::Yellow.on_default(),
+            Self::Bad => AnsiColor::Red.on_default().bold(),
+        }
+    }
+}
+
 /// Colors a string on a terminal, and leaves it unchanged otherwise.
 pub(crate) fn paint(tone: Tone, text: &str) -> String {
-    let style = match tone {
-        _ if !supports_color() => Style::new(),
-        Tone::Strong => Style::new().bold(),
-        Tone::Good => AnsiColor::Green.on_default(),
-        Tone::Warning => AnsiColor::Yellow.on_default(),
-        Tone::Bad => AnsiColor::Red.on_default().bold(),
-    };
+    if !supports_color() {
+        return text.to_owned();
+    }
+    let style = tone.style();
     format!("{style}{text}{style:#}")
 }
 
@@ -162,13 +191,12 @@ pub(crate) fn write_stderr(bytes: &[u8]) {
 /// Prints a note to stderr.
 pub(crate) fn note(line: &str) {
     let mut out = std::io::stderr().lock();
-    let _ = writeln!(out, "{line}");
+    let _ = writeln!(out, "{}", printable(line));
 }
 
 /// Prints an error to stderr.
 pub(crate) fn error(line: &str) {
-    let mut out = std::io::stderr().lock();
-    let _ = writeln!(out, "{} {line}", paint(Tone::Bad, "error:"));
+    note(&format!("{} {line}", paint(Tone::Bad, "error:")));
 }
 
 /// Returns whether to use spinners and colors, which requires a terminal and no NO_COLOR.
@@ -187,7 +215,7 @@ pub(crate) fn confirm(question: &str) -> bool {
         return false;
     }
     let mut out = std::io::stderr().lock();
-    let _ = write!(out, "{question} [y/N] ");
+    let _ = write!(out, "{} [y/N] ", printable(question));
     let _ = out.flush();
     let mut answer = String::new();
     let _ = std::io::stdin().read_line(&mut answer);

@@ -172,8 +172,7 @@ pub(super) async fn confirm_ending(connection: &Connection, member: Option<u64>)
             for risk in &risks.workloads {
                 let namespace = connection.namespace_flag(&risk.namespace);
                 let line = format!("  {}{namespace}: {}", risk.subjects.join(", "), risk.cause);
-                // A worker must not control the terminal.
-                note(&line.replace(char::is_control, ""));
+                note(&line);
             }
         }
         // The member has stopped in the meantime, so nothing more can end.
@@ -280,8 +279,7 @@ async fn show_moves(connection: &Connection) -> Infallible {
 
 fn progress_of(node: Node<'_>) -> Option<String> {
     let moved = node.status().conditions().of_type(PODS_MOVED);
-    // A worker can write its own conditions, and must not control the terminal.
-    let message = moved.message().replace(char::is_control, "");
+    let message = crate::terminal::one_line(moved.message());
     (moved.status() == "False").then(|| format!("{}: {message}", node.metadata().name()))
 }
 

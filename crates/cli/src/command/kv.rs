@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::args::{ClusterSelector, NamespaceOption, Output};
 use crate::connection::{self, Connection};
-use crate::terminal::{confirm, note, print_documents, print_line, table, write};
+use crate::terminal::{confirm, note, one_line, print_documents, print_line, table, write};
 
 /// The maximum number of bytes read from a file. The server's limit is much lower, and its error
 /// message states it.
@@ -177,12 +177,7 @@ async fn list_keys(owner: &Owner, bucket: &str, output: Option<Output>) -> Resul
         return Ok(());
     }
     for key in list.keys {
-        // Keys come from guests, so escape control characters before they reach a terminal.
-        if key.contains(char::is_control) {
-            print_line(&format!("{key:?}"));
-        } else {
-            print_line(&key);
-        }
+        print_line(&one_line(&key));
     }
     Ok(())
 }

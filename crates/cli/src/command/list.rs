@@ -67,8 +67,8 @@ pub(crate) async fn run(list: List) -> Result<()> {
                 .map(|port| format!("{host}:{port}"))
                 .collect();
             let containers = pod.spec().containers();
-            let images: Vec<String> = containers.map(|one| printable(one.image())).collect();
-            let name = format!("{}/{}", kind.to_lowercase(), printable(metadata.name()));
+            let images: Vec<String> = containers.map(|one| one.image().to_owned()).collect();
+            let name = format!("{}/{}", kind.to_lowercase(), metadata.name());
             let has_failing_address = |service: Service<'_>| {
                 !service.outside_ports().is_empty()
                     && verdict_of(service.json()).is_some_and(|it| it.verdict == Verdict::Failing)
@@ -84,7 +84,7 @@ pub(crate) async fn run(list: List) -> Result<()> {
                 }
             };
             rows.push([
-                printable(metadata.namespace()),
+                metadata.namespace().to_owned(),
                 name,
                 status(kind, object, verdict),
                 cell(&addresses),
@@ -110,7 +110,7 @@ pub(crate) async fn run(list: List) -> Result<()> {
             && found.verdict != Verdict::Waiting
             && causes.iter().all(|(_, cause)| **cause != found.cause)
         {
-            let name = printable(metadata.name());
+            let name = metadata.name();
             let scope = connection.namespace_flag(metadata.namespace());
             causes.push((format!("{kind}/{name}{scope}"), &found.cause));
         }
@@ -172,10 +172,10 @@ fn status(kind: &str, object: &Value, verdict: &str) -> String {
     match kind {
         "Pod" => match Pod(object).status().phase() {
             "Failed" => "Failed".to_owned(),
-            phase => printable(phase) + verdict,
+            phase => phase.to_owned() + verdict,
         },
         "CronJob" if CronJob(object).spec().suspend() == Some(true) => "suspended".to_owned(),
-        "CronJob" => printable(CronJob(object).spec().schedule()) + verdict,
+        "CronJob" => cell(&[CronJob(object).spec().schedule().to_owned()]) + verdict,
         "Job" if job.status().conditions().of_type("Failed").is_true() => "failed".to_owned(),
         "Job" => ratio(
             job.status().succeeded(),
@@ -196,12 +196,6 @@ fn status(kind: &str, object: &Value, verdict: &str) -> String {
             "ready",
         ),
     }
-}
-
-/// Returns a field for the terminal. An image's name may hold any character.
-fn printable(text: &str) -> String {
-    let characters = text.chars().filter(|c| !c.is_control());
-    characters.take(CELL_CHARACTERS_MAX).collect()
 }
 
 fn cell(parts: &[String]) -> String {

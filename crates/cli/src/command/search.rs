@@ -17,7 +17,7 @@ use coracle_search::search::{CANNOT_RUN, Search, SearchResult};
 use crate::args::search::Search as Options;
 use crate::failure::WithExitCode;
 use crate::manifest;
-use crate::terminal::{interrupted, note, print_line};
+use crate::terminal::{interrupted, note, print_line, write_stderr};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// The limit on `--start-timeout`. A search starts the program hundreds of times.
@@ -94,7 +94,7 @@ fn scenario(options: &Options) -> Result<Scenario> {
         path: path.clone(),
         arguments: arguments.to_vec(),
         start_timeout,
-        echo: options.logs.then_some(note as fn(&str)),
+        echo: options.logs.then_some(echo as fn(&str)),
     };
     let mut scenario = program.into_scenario(options.fake_nodes);
     let installed = manifest::read(&options.paths)?;
@@ -192,6 +192,11 @@ fn replay_arguments(command_line: impl Iterator<Item = String>) -> Result<String
         }
     }
     Ok(shlex::try_join(kept.iter().map(String::as_str))?)
+}
+
+/// Passes on a line of the program's log, with its own colors.
+fn echo(line: &str) {
+    write_stderr(format!("{line}\n").as_bytes());
 }
 
 #[cfg(test)]

@@ -214,8 +214,7 @@ fn print_results(response: &SqlResults) {
         if index > 0 {
             print_line("");
         }
-        let header: Vec<String> = result.columns.iter().map(|name| escaped(name)).collect();
-        let mut rows = vec![header];
+        let mut rows = vec![result.columns.clone()];
         for row in &result.rows {
             rows.push(row.iter().map(cell).collect());
         }
@@ -226,19 +225,10 @@ fn print_results(response: &SqlResults) {
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => "NULL".to_owned(),
-        Value::String(text) => escaped(text),
+        Value::String(text) => text.clone(),
         other => match Blob::deserialize(other) {
             Ok(Blob { blob }) => format!("x'{blob}'"),
             Err(_) => other.to_string(),
         },
-    }
-}
-
-/// The text comes from guests, so control characters must not reach a terminal.
-fn escaped(text: &str) -> String {
-    if text.contains(char::is_control) {
-        format!("{text:?}")
-    } else {
-        text.to_owned()
     }
 }

@@ -12,10 +12,9 @@ use coracle_routes::types::SnapshotRequest;
 use coracle_why::pluralize;
 
 use crate::args::{ClusterSelector, Existing};
-use crate::command::volume::kept::printable;
 use crate::connection::Connection;
 use crate::output::Destination;
-use crate::terminal::{note, print_line};
+use crate::terminal::{note, one_line, print_line};
 
 pub(super) async fn restore(
     connection: &Connection,
@@ -87,7 +86,7 @@ fn print_remarks(report: &RestoredNamespace, namespace: &str, selector: &Cluster
     for files in &report.newer_files {
         // A worker may have sent any text, and this line is meant to be pasted into a shell.
         let [claim, id] =
-            [&files.claim, &files.id].map(|word| shell_word(Path::new(&printable(word))));
+            [&files.claim, &files.id].map(|word| shell_word(Path::new(&*one_line(word))));
         print_line(&format!("  {}", files.description));
         print_line(&format!(
             "    To use them instead: coracle volume restore {claim} -n {namespace} --kept {id}{options}"

@@ -104,11 +104,6 @@ impl Inventory {
     }
 }
 
-/// Escapes control characters, which a worker may have sent.
-pub(crate) fn printable(text: &str) -> String {
-    text.escape_debug().to_string()
-}
-
 /// Prints the table of kept files, if there are any. A user who may list volumes need not have
 /// access to them, so a failure is only a note.
 pub(super) async fn list(connection: &Connection) {
@@ -141,8 +136,8 @@ async fn rows(connection: &Connection) -> Result<Vec<[String; 6]>> {
             human_duration(retention.saturating_sub(age))
         };
         [
-            printable(&files.id),
-            printable(&files.title()),
+            files.id.clone(),
+            files.title(),
             version.reason(),
             human_duration(age),
             expiry,
@@ -208,7 +203,7 @@ pub(super) async fn purge(arguments: &VolumePurge) -> Result<()> {
             let purged = connection.call(PurgeKeptFiles, &parameters, &()).await;
             purged.with_context(|| format!("cannot purge the files on node {node}"))?;
         }
-        print_line(&format!("Purged {}.", printable(id)));
+        print_line(&format!("Purged {id}."));
     }
     let may_have_more = arguments.all || versions.iter().any(|it| it.files().copy.is_some());
     ensure!(
