@@ -34,3 +34,22 @@ async fn a_condition_on_the_type_of_another_kind_fails() {
     let waited = cluster.wait_for("deploy/web", of_a_pod, Duration::from_mins(1));
     assert_eq!(waited.await.unwrap_err().kind(), ErrorKind::Failed);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_hooks_that_helm_would_not_run_during_an_installation_are_skipped() {
+    let cluster = virtual_cluster().start().await.unwrap();
+    let hook = |name: &str, hooks: &str| {
+        format!(
+            "---\n{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}, annotations: {{helm.sh/hook: '{hooks}'}}}}}}\n"
+        )
+    };
+    let chart = hook("clean", "pre-delete, test") + &hook("migrate", "pre-install,pre-rollback");
+    let applied = cluster.apply(chart).await.unwrap();
+    let lines: Vec<String> = applied.iter().map(ToString::to_string).collect();
+    assert_eq!(
+        lines,
+        ["configmap/migrate created", "configmap/clean skipped"]
+    );
+    let maps = kube::Api::<ConfigMap>::default_namespaced(cluster.client());
+    assert_eq!(maps.get_opt("clean").await.unwrap(), None);
+}

@@ -65,6 +65,7 @@ pub(crate) async fn until_ready(connection: &Connection, objects: &[Applied]) ->
     let registry = Registry::builtin();
     let shown = objects
         .iter()
+        .filter(|object| object.outcome != coracle::ApplyOutcome::Skipped)
         .filter(|object| matches!(object.kind.as_str(), "Deployment" | "Pod" | "ReplicaSet"));
     let watched: Vec<(&Resource, &Applied)> = shown
         .filter_map(|object| Some((registry.by_name(&object.kind)?, object)))

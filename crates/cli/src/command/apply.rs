@@ -130,7 +130,8 @@ fn workloads<'a>(manifest: &'a Manifest, namespace: &'a str) -> Vec<Awaited<'a>>
     ];
 
     let entries = manifest.entries.iter();
-    let entries = entries.filter(|entry| KINDS.contains(&entry.kind.as_str()));
+    let entries =
+        entries.filter(|entry| KINDS.contains(&entry.kind.as_str()) && !entry.is_later_hook);
     entries
         .map(|entry| Awaited {
             title: format!("{}/{}", entry.kind.to_lowercase(), entry.name),

@@ -80,9 +80,22 @@ pub struct Entry {
     pub json: Bytes,
     /// For a CustomResourceDefinition, the group and the kind that it defines.
     pub(crate) defines: Option<(String, String)>,
+    /// Whether Helm would create the object only for a deletion, a rollback or a test.
+    pub is_later_hook: bool,
     pub warnings: Vec<String>,
     origin: Option<Origin>,
 }
+
+/// The hooks that Helm runs during neither an installation nor an upgrade.
+const LATER_HOOKS: [&str; 7] = [
+    "pre-delete",
+    "post-delete",
+    "pre-rollback",
+    "post-rollback",
+    "test",
+    "test-success",
+    "test-failure",
+];
 
 /// The location of an object in its source text.
 #[derive(Clone)]
@@ -368,6 +381,8 @@ impl Entry {
                     text(&spec["names"], "kind").to_owned(),
                 )
             });
+        let hooks = text(&object["metadata"]["annotations"], "helm.sh/hook");
+        let is_later_hook = hooks.split(',').all(|it| LATER_HOOKS.contains(&it.trim()));
         let json = object.to_string().into();
         Ok(Self {
             version,
@@ -376,6 +391,7 @@ impl Entry {
             name,
             json,
             defines,
+            is_later_hook,
             warnings: Vec::new(),
             origin,
         })

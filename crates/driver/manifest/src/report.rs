@@ -47,8 +47,8 @@ pub enum ApplyOutcome {
     Absent,
     /// The API server rejected the object.
     Refused,
-    /// The object was not written because the API server rejected another one, or it was not pruned
-    /// for the reason given in a warning.
+    /// The object was not written because the API server rejected another one, or it was not applied
+    /// or pruned for the reason given in a warning.
     Skipped,
 }
 

@@ -59,22 +59,37 @@ impl Run<'_> {
         if manifest.is_empty() {
             return Err(RunError::EmptyManifest);
         }
+        let mut items = self.items(manifest);
+        // Such a hook may delete the application's data.
+        let is_skipped = |item: &mut Item<'_>| self.verb == Verb::Apply && item.entry.is_later_hook;
+        let hooks: Vec<_> = items.extract_if(.., is_skipped).collect();
+        let mut report = if items.is_empty() {
+            Report::new(200, String::new())
+        } else {
+            self.run(items).await
+        };
+        for mut hook in hooks {
+            hook.warn("Helm would create this hook only for a deletion, a rollback or a test");
+            report.objects.push(hook.applied);
+        }
+        Ok(report)
+    }
+
+    async fn run(&self, mut items: Vec<Item<'_>>) -> Report {
         let mut set = None;
         if let Some(parent) = &self.options.apply_set {
             match ApplySet::open(self.caller, parent, self.options.namespace.as_deref()).await {
                 Ok(opened) => set = Some(opened),
-                Err(status) => return Ok(Report::refused(status, "nothing was changed")),
+                Err(status) => return Report::refused(status, "nothing was changed"),
             }
         }
-        let mut items = self.items(manifest);
         let reached = self.send(&mut items, set.as_mut()).await;
         let limit = self.options.wait.map(TimeLimit::from_now);
-        let report = match (refusals(&items, reached), set) {
+        match (refusals(&items, reached), set) {
             (Some(report), _) => with_objects(report, items),
             (None, Some(set)) => self.prune(items, set, reached, limit).await,
             (None, None) => self.wait(items, limit, Stage::Whole).await,
-        };
-        Ok(report)
+        }
     }
 
     fn items<'a>(&self, manifest: &'a Manifest) -> Vec<Item<'a>> {
