@@ -175,6 +175,22 @@ async fn a_plugin_reads_and_writes_only_the_directories_of_the_host_that_it_is_g
 }
 
 #[tokio::test]
+async fn a_mount_that_would_hide_the_files_of_another_is_refused() {
+    let top = tempfile::tempdir().unwrap();
+    let empty = tempfile::tempdir().unwrap();
+    std::fs::create_dir(top.path().join("private")).unwrap();
+    std::fs::write(top.path().join("private/key"), "secret").unwrap();
+    let thresholds = "nodefs.available<1".parse().unwrap();
+    let cluster = host().eviction_hard(thresholds).start().await.unwrap();
+    let builder = pricing(&cluster, priced(1))
+        .directory(top.path(), "/data", FileAccess::ReadOnly)
+        .directory(empty.path(), "/data/private", FileAccess::ReadWrite);
+    let words = "/data/private cannot hide the files";
+    assert_refused(builder.deploy().await, PluginErrorKind::StartFailed, words);
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_read_only_part_of_a_writable_directory_is_refused() {
     let top = tempfile::tempdir().unwrap();
     let rules = top.path().join("rules");

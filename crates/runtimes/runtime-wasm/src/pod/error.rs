@@ -42,6 +42,11 @@ pub(super) enum PodError {
          keep it outside of that directory"
     )]
     ReadOnlyPart { inner: String, outer: String },
+    #[error(
+        "the mount at {inner} cannot hide the files there, because WebAssembly could read them \
+         through {outer}; keep them outside of that directory"
+    )]
+    HiddenPart { inner: String, outer: String },
     #[error("the pod has no sandbox")]
     NoSandbox,
     #[error("container {0} not found")]
