@@ -192,7 +192,7 @@ impl Volumes {
                 let room = self.room_on(&self.link.node, directories).await?;
                 blocking(move || {
                     let files = room.limit(transfer::reader(files));
-                    archive::unpack(files, &staging)?.check_is_unchanged()
+                    archive::unpack(files, &staging)?.check_can_replace()
                 })
                 .await
             }

@@ -56,6 +56,9 @@ pub(crate) struct Summary {
     has_changed: bool,
     /// Up to two of the files' owners, other than the member's own user.
     owners: BTreeSet<u32>,
+    /// A file with extended attributes of a program, which the archive leaves out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    with_attributes: Option<String>,
     /// Why the archive is incomplete. A stream between members has no other way to carry the
     /// reason.
     pub(crate) error: Option<String>,
@@ -66,6 +69,16 @@ pub(crate) struct Summary {
 
 impl Summary {
     /// Fails unless the archive can replace the directory that it was made from.
+    pub(crate) fn check_can_replace(&self) -> io::Result<()> {
+        if let Some(file) = &self.with_attributes {
+            return Err(io::Error::other(format!(
+                "{file} has extended attributes, which the copy would lose; \
+                 if no program needs them, remove those that begin with `user.` from all files"
+            )));
+        }
+        self.check_is_unchanged()
+    }
+
     pub(crate) fn check_is_unchanged(&self) -> io::Result<()> {
         if self.has_changed {
             return Err(io::Error::other("the files changed during the copy"));
@@ -223,6 +236,10 @@ fn add_files(top: &dyn Source, packer: &mut Packer<'_>) -> io::Result<()> {
             .transpose()?;
         if found.user != top.own_user() {
             packer.add_owner(found.user);
+        }
+        if target.is_none() && packer.summary.with_attributes.is_none() && top.has_attributes(path)
+        {
+            packer.summary.with_attributes = Some(path.display().to_string());
         }
         header.set_entry_type(kind);
         header.set_size(if file.is_some() { found.length } else { 0 });

@@ -88,7 +88,7 @@ impl Volumes {
                 blocking(move || {
                     let summary = archive::import(room.limit(files), &*volume)?;
                     if is_live {
-                        summary.check_is_unchanged()?;
+                        summary.check_can_replace()?;
                     }
                     Ok(())
                 })

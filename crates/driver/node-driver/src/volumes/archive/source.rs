@@ -22,6 +22,11 @@ pub(super) trait Source {
     fn data(&self, path: &Path) -> io::Result<Box<dyn Data + '_>>;
     /// The owner of the files that WebAssembly pods create.
     fn own_user(&self) -> u32;
+    /// Whether a file or a directory has extended attributes in the namespace `user`. Those of the
+    /// system, such as SELinux labels, belong to the machine.
+    fn has_attributes(&self, _path: &Path) -> bool {
+        false
+    }
 }
 
 /// The names in a directory, in any order.
@@ -90,16 +95,8 @@ impl Source for Dir {
         self.read_link_contents(path)
     }
 
-    /// Opens the file without blocking. A pod may have replaced it with a pipe, which would block
-    /// until there is a writer.
     fn data(&self, path: &Path) -> io::Result<Box<dyn Data + '_>> {
-        let mut options = OpenOptions::new();
-        #[cfg(unix)]
-        cap_std::fs::OpenOptionsExt::custom_flags(
-            &mut options,
-            rustix::fs::OFlags::NONBLOCK.bits().cast_signed(),
-        );
-        let file = self.open_with(path, options.read(true))?;
+        let file = open_without_blocking(self, path)?;
         if file.metadata()?.is_file() {
             Ok(Box::new(file.into_std()))
         } else {
@@ -110,6 +107,33 @@ impl Source for Dir {
     fn own_user(&self) -> u32 {
         super::own_user()
     }
+
+    #[cfg(target_os = "linux")]
+    fn has_attributes(&self, path: &Path) -> bool {
+        /// Linux's limit for the names of one file's attributes.
+        const NAMES_BYTES_MAX: usize = 64 << 10;
+
+        let Ok(file) = open_without_blocking(self, path) else {
+            return false;
+        };
+        let mut names = Vec::with_capacity(NAMES_BYTES_MAX);
+        let listed = rustix::fs::flistxattr(&file, rustix::buffer::spare_capacity(&mut names));
+        listed.is_ok()
+            && names
+                .split(|byte| *byte == 0)
+                .any(|name| name.starts_with(b"user."))
+    }
+}
+
+/// A pod may have replaced the file with a pipe, which would block until there is a writer.
+fn open_without_blocking(top: &Dir, path: &Path) -> io::Result<cap_std::fs::File> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    cap_std::fs::OpenOptionsExt::custom_flags(
+        &mut options,
+        rustix::fs::OFlags::NONBLOCK.bits().cast_signed(),
+    );
+    top.open_with(path, options.read(true))
 }
 
 impl Data for File {

@@ -252,3 +252,21 @@ fn an_export_leaves_out_pipes_and_sockets_and_an_import_removes_them() {
         assert_eq!(volume.list(InodeId::ROOT), Ok(Vec::new()));
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn an_archive_cannot_replace_files_with_extended_attributes() {
+    let source = tempfile::tempdir().unwrap();
+    let file = source.path().join("photo");
+    fs::write(&file, "").unwrap();
+    let check = || {
+        let node = tempfile::tempdir().unwrap();
+        let archive = packed(source.path());
+        let summary = unpack(archive.as_slice(), &node.path().join("staging"));
+        summary.unwrap().check_can_replace()
+    };
+    check().unwrap();
+    rustix::fs::setxattr(&file, "user.tag", b"x", rustix::fs::XattrFlags::empty()).unwrap();
+    let error = check().unwrap_err().to_string();
+    assert!(error.contains("photo has extended attributes"), "{error}");
+}
