@@ -499,15 +499,20 @@ async fn a_jump_of_the_wall_clock_ends_a_deadline_and_may_go_back() {
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic(expected = "the controller has panicked: a wrong assumption")]
 async fn a_panic_of_a_controller_fails_its_test() {
     let cluster = builder().start().await.unwrap();
     let (started, mut starts) = mpsc::unbounded_channel();
-    let _operator = cluster.controller("operator", move |_| -> std::future::Pending<()> {
+    let operator = cluster.controller("operator", move |_| -> std::future::Pending<()> {
         started.send(()).unwrap();
         panic!("a wrong assumption")
     });
     // The second start shows that the first one has ended.
     starts.recv().await;
     starts.recv().await;
+    let end_of_test = std::panic::AssertUnwindSafe(|| drop(operator));
+    let failure = std::panic::catch_unwind(end_of_test).unwrap_err();
+    assert_eq!(
+        failure.downcast_ref::<String>().unwrap(),
+        "the controller has panicked: a wrong assumption"
+    );
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, CommandOutput, Guest, Registry, eventually};
+use crate::harness::{Advice, Cluster, CommandOutput, Guest, Registry, eventually};
 use crate::tests;
 
 tests! {
@@ -16,6 +16,7 @@ tests! {
     a_new_claim_is_replicated_and_an_existing_one_keeps_its_class: [],
     a_tag_that_is_pushed_again_rolls_out: [Registry],
     no_text_of_others_controls_the_terminal: [],
+    an_editor_gets_no_privileged_pod_until_an_administrator_allows_it: [Kubectl],
 }
 
 const WEB: &str = "run coracle.dev/examples/web:v1 --port 3000
@@ -52,13 +53,7 @@ fn commands_find_the_context_in_a_later_file_of_the_list() {
 
 fn a_job_has_the_data_of_the_program_with_its_name() {
     let cluster = Cluster::up();
-    cluster.write("spin.toml", crate::data::sqlite::MANIFEST);
-    fs::write(
-        cluster.path("sqlite.wasm"),
-        crate::harness::test_guest("examples/sqlite"),
-    )
-    .unwrap();
-    coracle(&cluster, "run spin.toml").ok();
+    coracle(&cluster, &format!("{WEB} --name todo")).ok();
     cluster
         .coracle(&["sql", "deployment/todo", "CREATE TABLE items (title)"])
         .ok();
@@ -172,4 +167,14 @@ fn no_text_of_others_controls_the_terminal() {
         assert!(text.contains("\\u{202e}"), "{text:?}");
         assert!(!text.contains(['\u{1b}', '\u{202e}']), "{text:?}");
     }
+}
+
+fn an_editor_gets_no_privileged_pod_until_an_administrator_allows_it() {
+    const RUN: &str = "--as ann run p --image=i --privileged --dry-run=server";
+    let cluster = Cluster::up();
+    cluster.kubectl("create rolebinding ann --clusterrole edit --user ann");
+    // The role gets its rules a moment after the start.
+    let error = super::develop::until_contains("PodSecurity", || cluster.kubectl_fails(RUN));
+    Advice::at(&error, "or allow it with").run(&cluster).ok();
+    cluster.kubectl(RUN);
 }

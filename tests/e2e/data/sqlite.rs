@@ -29,7 +29,7 @@ tests! {
 }
 
 const IMAGE: &str = "localhost:1/sqlite:1";
-pub(crate) const MANIFEST: &str = r#"
+const MANIFEST: &str = r#"
 spin_manifest_version = 2
 application.name = "todo"
 trigger.http = [{route = "/...", component = "todo"}]
