@@ -3,6 +3,8 @@
 use std::fs;
 use std::net::TcpListener;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -80,15 +82,19 @@ fn variables_overrides_and_profiles_work_as_in_docker_compose() {
         let line = format!("apply -o json {options}");
         let output = user.coracle(&line.split(' ').collect::<Vec<_>>()).ok();
         let objects = serde_json::Deserializer::from_str(&output).into_iter::<Value>();
-        let describe = |object: Value| {
+        let objects: Vec<Value> = objects.map(Result::unwrap).collect();
+        let value_of = |variable: &Value| {
+            let source = &variable["valueFrom"]["secretKeyRef"];
+            let is_named = |object: &&Value| object["metadata"]["name"] == source["name"];
+            let encoded = objects.iter().find(is_named)?["data"][source["key"].as_str()?].as_str();
+            String::from_utf8(STANDARD.decode(encoded?).ok()?).ok()
+        };
+        let describe = |object: &Value| {
             let container = object.pointer("/spec/template/spec/containers/0")?;
-            let color = container["env"][0]["value"].as_str().unwrap_or("none");
+            let color = value_of(&container["env"][0]).unwrap_or_else(|| "none".into());
             Some(format!("{} {color}", container["image"].as_str()?))
         };
-        objects
-            .map(Result::unwrap)
-            .filter_map(describe)
-            .collect::<Vec<_>>()
+        objects.iter().filter_map(describe).collect::<Vec<_>>()
     };
     assert_eq!(containers("-f compose.yaml"), ["coracle.test/web:1 red"]);
     assert_eq!(containers("-f ."), ["coracle.test/web:1 blue"]);
