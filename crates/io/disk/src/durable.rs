@@ -1,16 +1,19 @@
 //! Durable file replacement: write under a temporary name, sync the file, rename it, and sync its
 //! directory.
 //!
-//! After a power failure, a reader finds either the complete old file or the complete new one. Each
-//! path must have only one writer at a time.
+//! After a power failure, a reader finds either the complete old file or the complete new one. If
+//! several write the same path at once, each has a temporary file of its own, and the last to
+//! finish wins.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::files::{Access, File, Files, Machine, create, create_directories, directory_of};
+use crate::files::{Access, File, Files, Machine, claim, create_directories, directory_of};
 
 /// The extension of a file that is still being written.
 const TEMPORARY: &str = "coracle-unfinished";
+/// The most writers that one path may have at once. It also limits what crashes can leave behind.
+const WRITERS_MAX: usize = 64;
 
 /// Replaces a file, or creates it along with its parent directories. Only the current user may read
 /// the file. It is durable when the call returns.
@@ -34,10 +37,10 @@ pub(crate) fn replace_with(
     path: &Path,
     write: impl FnOnce(&mut dyn File) -> io::Result<()>,
 ) -> io::Result<()> {
-    let name = Unfinished::of(files, path);
-    let mut file = files.open(&name.temporary, Access::New)?;
-    write(&mut *file)?;
-    name.finish(&mut *file)
+    let mut new = Unfinished::begin(files, path, |temporary| files.claim(temporary))?;
+    write(&mut *new.file)?;
+    new.file.sync()?;
+    new.rename()
 }
 
 /// [`write_file`] in steps, for a caller that streams the contents or changes the file's mode or
@@ -45,10 +48,7 @@ pub(crate) fn replace_with(
 ///
 /// Dropping the value before [`Self::finish`] leaves the old file.
 #[derive(Debug)]
-pub struct NewFile {
-    file: fs::File,
-    name: Unfinished<'static>,
-}
+pub struct NewFile(Unfinished<'static, fs::File>);
 
 impl NewFile {
     /// Starts an empty file that only the current user may read, and creates its parent
@@ -59,16 +59,12 @@ impl NewFile {
     /// Fails if the directory cannot be written.
     pub fn begin(path: &Path) -> io::Result<Self> {
         create_directories(&Machine, directory_of(path))?;
-        let name = Unfinished::of(&Machine, path);
-        Ok(Self {
-            file: create(&name.temporary)?,
-            name,
-        })
+        Unfinished::begin(&Machine, path, claim).map(Self)
     }
 
     /// Returns the open file, which still has its temporary name.
     pub fn file(&mut self) -> &mut fs::File {
-        &mut self.file
+        &mut self.0.file
     }
 
     /// Syncs the file and renames it to its final path.
@@ -77,7 +73,8 @@ impl NewFile {
     ///
     /// Fails if the disk is faulty or full. The path then holds either the old file or the new one.
     pub fn finish(mut self) -> io::Result<()> {
-        self.name.finish(&mut self.file)
+        self.0.file.sync()?;
+        self.0.rename()
     }
 }
 
@@ -93,12 +90,8 @@ pub fn move_into_place(from: &Path, to: &Path) -> io::Result<()> {
         coracle_os::disk::sync_tree(from)?;
         return rename(&Machine, from, to);
     }
-    sync_and_rename(
-        &Machine,
-        &mut *Machine.open(from, Access::Change)?,
-        from,
-        to,
-    )
+    Machine.open(from, Access::Change)?.sync()?;
+    rename(&Machine, from, to)
 }
 
 /// Durably gives a file or directory another name in the same directory. It neither reads nor syncs
@@ -129,8 +122,8 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
     ignore_missing(Machine.sync_directory(directory_of(path)))
 }
 
-/// The temporary name of the file that will replace `path`. It is always the same, so leftovers of
-/// crashes do not pile up.
+/// The temporary name of the file that will replace `path`, if it has no other writer. It is always
+/// the same, so leftovers of crashes do not pile up.
 pub(crate) fn temporary(path: &Path) -> PathBuf {
     path.with_added_extension(TEMPORARY)
 }
@@ -138,56 +131,68 @@ pub(crate) fn temporary(path: &Path) -> PathBuf {
 /// Returns the name that a file has once it is complete.
 pub(crate) fn final_name(name: &str) -> &str {
     match name.rsplit_once('.') {
-        Some((finished, TEMPORARY)) => finished,
+        Some((finished, extension))
+            if extension.trim_start_matches(char::is_numeric) == TEMPORARY =>
+        {
+            finished
+        }
         _ => name,
     }
 }
 
-/// A guard that deletes the temporary file unless it has been renamed to its final path.
+/// A temporary file, which is deleted unless it has been renamed to its final path.
 #[derive(Debug)]
-struct Unfinished<'a> {
+struct Unfinished<'a, F> {
     files: &'a dyn Files,
-    temporary: PathBuf,
+    /// It stays open, and so locked, for as long as it has the temporary name.
+    file: F,
+    /// `None` after the rename, when the name may already be another writer's.
+    temporary: Option<PathBuf>,
     path: PathBuf,
-    is_finished: bool,
 }
 
-impl<'a> Unfinished<'a> {
-    fn of(files: &'a dyn Files, path: &Path) -> Self {
-        Self {
-            files,
-            temporary: temporary(path),
-            path: path.to_owned(),
-            is_finished: false,
+impl<'a, F> Unfinished<'a, F> {
+    /// Takes the first temporary name that no other writer has.
+    fn begin(
+        files: &'a dyn Files,
+        path: &Path,
+        claim: impl Fn(&Path) -> io::Result<Option<F>>,
+    ) -> io::Result<Self> {
+        let numbered = |number| path.with_added_extension(format!("{number}{TEMPORARY}"));
+        for name in std::iter::once(temporary(path)).chain((1..WRITERS_MAX).map(numbered)) {
+            if let Some(file) = claim(&name)? {
+                return Ok(Self {
+                    files,
+                    file,
+                    temporary: Some(name),
+                    path: path.to_owned(),
+                });
+            }
         }
+        let message =
+            format!("{WRITERS_MAX} others are writing it, under names that end in {TEMPORARY}");
+        Err(io::Error::new(io::ErrorKind::ResourceBusy, message))
     }
 
-    fn finish(mut self, file: &mut dyn File) -> io::Result<()> {
-        sync_and_rename(self.files, file, &self.temporary, &self.path)?;
-        self.is_finished = true;
-        Ok(())
+    /// The file must be synced. Otherwise a power failure could persist the rename but not the
+    /// contents.
+    fn rename(mut self) -> io::Result<()> {
+        if let Some(temporary) = &self.temporary {
+            self.files.rename(temporary, &self.path)?;
+        }
+        self.temporary = None;
+        self.files.sync_directory(directory_of(&self.path))
     }
 }
 
-impl Drop for Unfinished<'_> {
+impl<F> Drop for Unfinished<'_, F> {
     fn drop(&mut self) {
-        if !self.is_finished {
+        if let Some(temporary) = &self.temporary {
             // The leftover would keep a full disk full. A failure here is ignored, because the
             // caller reports the original error.
-            let _ = self.files.remove(&self.temporary);
+            let _ = self.files.remove(temporary);
         }
     }
-}
-
-fn sync_and_rename(
-    files: &dyn Files,
-    file: &mut dyn File,
-    from: &Path,
-    to: &Path,
-) -> io::Result<()> {
-    // Sync first. Otherwise a power failure could persist the rename but not the contents.
-    file.sync()?;
-    rename(files, from, to)
 }
 
 fn rename(files: &dyn Files, from: &Path, to: &Path) -> io::Result<()> {
@@ -223,5 +228,31 @@ mod tests {
                 1
             );
         }
+    }
+
+    #[test]
+    fn a_writer_that_gives_up_leaves_the_file_of_another_whole() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        let mut first = NewFile::begin(&path).unwrap();
+        first.file().write_all(b"first").unwrap();
+        let mut second = NewFile::begin(&path).unwrap();
+        second.file().write_all(b"sec").unwrap();
+        write_file(&path, b"third").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"third");
+        first.finish().unwrap();
+        drop(second);
+        assert_eq!(fs::read(&path).unwrap(), b"first");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn what_a_crash_has_left_is_taken_over() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        fs::write(temporary(&path), b"half of a long file").unwrap();
+        write_file(&path, b"new").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 }

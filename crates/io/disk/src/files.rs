@@ -31,6 +31,11 @@ pub(crate) enum Access {
 /// A file system.
 pub(crate) trait Files: Debug + Send + Sync {
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>>;
+    /// Creates a file as [`Access::New`] does, unless another writer still has the file that it has
+    /// claimed at this path. Only the real file system has other writers.
+    fn claim(&self, path: &Path) -> io::Result<Option<Box<dyn File>>> {
+        self.open(path, Access::New).map(Some)
+    }
     /// Locks a file, creating it if necessary. Returns `None` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>>;
     /// Returns whether a file or directory exists.
@@ -99,6 +104,10 @@ impl Files for Machine {
             Access::New => return Ok(Box::new(create(path)?)),
         };
         Ok(Box::new(options.open(path)?))
+    }
+
+    fn claim(&self, path: &Path) -> io::Result<Option<Box<dyn File>>> {
+        Ok(claim(path)?.map(|file| -> Box<dyn File> { Box::new(file) }))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
@@ -191,11 +200,56 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 
 /// Creates an empty file that only the current user may access. An existing file is removed rather
 /// than opened, because it could be a link planted by another user.
-pub(crate) fn create(path: &Path) -> io::Result<fs::File> {
+fn create(path: &Path) -> io::Result<fs::File> {
     check_not_replaced(path)?;
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => private::create_new(path),
+    }
+}
+
+/// Like [`create`], but locks the file, and returns `None` instead of replacing one that is locked.
+/// So a writer takes over what a crash has left, but never the file of a running writer.
+///
+/// The caller must rename or remove the file before closing it.
+pub(crate) fn claim(path: &Path) -> io::Result<Option<fs::File>> {
+    check_not_replaced(path)?;
+    let mut created = private::create_new(path);
+    let is_taken = |error: &io::Error| error.kind() == ErrorKind::AlreadyExists;
+    if created.as_ref().is_err_and(is_taken) && remove_if_abandoned(path) {
+        created = private::create_new(path);
+    }
+    let file = match created {
+        Err(error) if is_taken(&error) => return Ok(None),
+        created => created?,
+    };
+    // Until it is locked, the file looks abandoned. On a file system without locks it never does.
+    let is_contested = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    Ok((!is_contested && is_at(&file, path)).then_some(file))
+}
+
+fn remove_if_abandoned(path: &Path) -> bool {
+    // No writer creates a link or a pipe, and opening one is not safe.
+    if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
+        return fs::remove_file(path).is_ok();
+    }
+    // NFS locks only a file that is open for writing.
+    let opened = OpenOptions::new().write(true).open(path);
+    opened.is_ok_and(|file| {
+        file.try_lock().is_ok() && is_at(&file, path) && fs::remove_file(path).is_ok()
+    })
+}
+
+/// Returns whether a path still leads to an open file.
+fn is_at(file: &fs::File, path: &Path) -> bool {
+    match (file.metadata(), fs::symlink_metadata(path)) {
+        #[cfg(unix)]
+        (Ok(open), Ok(named)) => {
+            use std::os::unix::fs::MetadataExt as _;
+            open.dev() == named.dev() && open.ino() == named.ino()
+        }
+        // The standard library gives a file no identity on other systems.
+        (open, named) => open.is_ok() && named.is_ok(),
     }
 }
 

@@ -309,13 +309,30 @@ fn sync(files: &dyn Files, directory: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 ///
-/// Fails if the directory exists and is not empty, if it cannot be written, or if `build` fails.
+/// Fails if the directory exists and is not empty, if it cannot be written, if another call is
+/// creating it, or if `build` fails.
 pub fn create_atomically<E: From<Error>>(
     directory: &Path,
     key_directory: Option<&Path>,
     build: impl FnOnce(&DataDirectory) -> Result<(), E>,
 ) -> Result<(), E> {
-    create_atomically_on(&machine(), directory, key_directory, build)?;
+    let files = machine();
+    let lock_file = unfinished(directory).with_added_extension("lock");
+    let lock = create_directories(&*files, directory_of(&lock_file))
+        .and_then(|()| files.claim(&lock_file))
+        .map_err(|source| Error::file("create", directory, source))?;
+    let Some(_lock) = lock else {
+        let message = format!(
+            "another command is restoring into {}, and holds {}",
+            directory.display(),
+            lock_file.display()
+        );
+        return Err(Error::new(ErrorKind::Unusable, message).into());
+    };
+    let created = create_atomically_on(&files, directory, key_directory, build);
+    // The next call takes over a file that stays.
+    let _ = files.remove(&lock_file);
+    created?;
     if let Some(key_directory) = key_directory {
         DirectoryRecord::new(directory, key_directory).save();
     }
@@ -330,10 +347,7 @@ pub(crate) fn create_atomically_on<E: From<Error>>(
 ) -> Result<(), E> {
     check_vacant_on(&**files, directory)?;
     // Build under a temporary name, so that the directory appears with a single rename.
-    let mut name = directory.as_os_str().to_owned();
-    name.push(".");
-    name.push(UNFINISHED);
-    let unfinished = PathBuf::from(name);
+    let unfinished = unfinished(directory);
     discard(&**files, &unfinished);
     let built =
         DataDirectory::open_on(Arc::clone(files), &unfinished, key_directory).map_err(E::from);
@@ -350,6 +364,14 @@ pub(crate) fn create_atomically_on<E: From<Error>>(
         discard(&**files, &unfinished);
     }
     created
+}
+
+fn unfinished(directory: &Path) -> PathBuf {
+    // This drops a slash at the end, which would put the name inside the directory.
+    let mut name = directory.components().as_path().as_os_str().to_owned();
+    name.push(".");
+    name.push(UNFINISHED);
+    name.into()
 }
 
 /// Checks that a cluster can be restored into a directory, which must be missing or empty.
@@ -372,8 +394,8 @@ fn check_vacant_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Deletes the leftovers of an interrupted restore. This is safe because nothing else uses the
-/// name, and no member has run with the key.
+/// Deletes the leftovers of an interrupted restore. This is safe because the caller holds the
+/// name's lock, and no member has run with the key.
 fn discard(files: &dyn Files, unfinished: &Path) {
     let remove_with_key = || {
         if let Some(keys) = key_file(files, unfinished)? {
