@@ -29,6 +29,7 @@ use crate::{DataDirectory, Error, ErrorKind, Life};
 
 mod blocks;
 mod entry;
+mod first_format;
 mod index;
 mod journal;
 mod log;

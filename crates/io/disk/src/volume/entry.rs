@@ -10,7 +10,7 @@ use coracle_volume::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
 use super::pages::{LoggedPage, Page};
-use super::{FORMAT, decode};
+use super::{FORMAT, decode, first_format};
 use crate::{DataDirectory, Error};
 
 /// The normal entries of a log, by their index.
@@ -41,7 +41,7 @@ pub(super) fn decode_all<'a>(
 ) -> Result<StoredEntries, Error> {
     entries
         .filter(|entry| is_normal(entry))
-        .map(|entry| Ok((entry.index, decode(directory, &entry.data)?)))
+        .map(|entry| Ok((entry.index, StoredEntry::decode(directory, &entry.data)?)))
         .collect()
 }
 
@@ -61,6 +61,13 @@ impl StoredEntry {
         }
         let rest = data.slice(next..);
         Self { segments, rest }
+    }
+
+    fn decode(directory: &DataDirectory, data: &Bytes) -> Result<Self, Error> {
+        if first_format::is_format_of(data) {
+            return Ok(Self::new(data, &[], &mut std::iter::empty()));
+        }
+        decode(directory, data)
     }
 
     pub(super) fn encode(&self) -> Bytes {

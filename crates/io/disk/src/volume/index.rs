@@ -11,8 +11,9 @@ use coracle_volume::copy::SAVED_RECORDS_FACTOR;
 use coracle_volume::{Block, Difference};
 
 use super::journal::{Head, Journal};
-use super::other_version;
 use super::pages::Page;
+use super::salvage::read_correcting;
+use super::{first_format, other_version};
 use crate::files::is_full;
 use crate::{DataDirectory, Error};
 
@@ -49,6 +50,11 @@ pub(super) struct SavedIndex {
 
 impl SavedIndex {
     pub(super) fn load(&mut self, directory: &DataDirectory) -> Result<Index, Error> {
+        if let Some(head) = directory.read(INDEX)?
+            && first_format::is_format_of(&head)
+        {
+            return first_format::read_index(directory, &head);
+        }
         let bytes = ORIGINAL.journal.read(directory, ORIGINAL.head)?;
         let differences = decode(directory, &bytes)?;
         // The mirror may be damaged, or a crash may have come between the two writes.
@@ -88,6 +94,11 @@ impl SavedIndex {
 
 /// Reads the index of a damaged copy. It is empty if the mirror is unreadable too.
 pub(super) fn salvage(directory: &DataDirectory) -> Result<Index, Error> {
+    if let Some(head) = read_correcting(directory, INDEX)?
+        && first_format::is_format_of(&head)
+    {
+        return first_format::read_index(directory, &head);
+    }
     for IndexFile { head, journal } in [ORIGINAL, MIRROR] {
         if let Some(bytes) = journal.salvage(directory, head)? {
             return decode(directory, &bytes).map(replay);

@@ -13,7 +13,7 @@ use coracle_volume::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::salvage::read_correcting;
-use super::{FORMAT, decode, missing};
+use super::{FORMAT, decode, first_format, missing};
 use crate::files::directory_of;
 use crate::{DataDirectory, Error};
 
@@ -40,7 +40,17 @@ pub(super) struct Head {
 
 impl Head {
     pub(super) fn read(directory: &DataDirectory, file: &str) -> Result<Self, Error> {
-        decode(directory, &read_existing(directory, file)?)
+        Self::decode(directory, read_existing(directory, file)?)
+    }
+
+    fn decode(directory: &DataDirectory, bytes: Vec<u8>) -> Result<Self, Error> {
+        if first_format::is_format_of(&bytes) {
+            return Ok(Self {
+                parts: Vec::new(),
+                latest: bytes.into(),
+            });
+        }
+        decode(directory, &bytes)
     }
 }
 
@@ -65,7 +75,7 @@ impl Journal {
         let Some(head) = read_correcting(directory, file)? else {
             return Ok(None);
         };
-        let head: Head = decode(directory, &head)?;
+        let head = Head::decode(directory, head)?;
         let mut bytes = Vec::new();
         for part in head.parts {
             let Some(part) = read_correcting(directory, &self.file_of(part))? else {

@@ -107,6 +107,10 @@ impl Page {
         checksum: 0,
     };
 
+    pub(super) fn new(slot: u32, checksum: u32) -> Self {
+        Self { slot, checksum }
+    }
+
     /// Returns `None` for a hole.
     pub(super) fn slot(self) -> Option<u32> {
         (self.slot < SLOTS_MAX).then_some(self.slot)
