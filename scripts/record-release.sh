@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# record-release.sh BINARY: saves a data directory and a backup of that release in tests/releases.
-# `tests/e2e/membership/upgrade.rs` starts each later version on both.
+# record-release.sh BINARY [NAME]: saves a data directory and a backup of that release in tests/releases, under its version or NAME.
+# `tests/e2e/membership/releases.rs` starts each later version on both. An archive is never recorded again.
 #
 # The archive has the keys of a cluster that never served anybody. The cluster runs in a network namespace, so it stores no address of this machine.
 set -euo pipefail
@@ -9,21 +9,72 @@ ip link set lo up
 
 program=$(realpath "${1:?name the binary}")
 releases=$(realpath "$(dirname "$0")/../tests/releases")
+archive=$releases/${2:-$("$program" --version | cut -d' ' -f2)}.tar.gz
+[ ! -e "$archive" ] || { echo "$archive exists, and users have data like it" >&2; exit 1; }
 HOME=$(mktemp -d)
 unset KUBECONFIG XDG_CONFIG_HOME XDG_DATA_HOME
 cd "$HOME"
 trap '"$program" down --data-dir data &>/dev/null || true; rm -rf "$HOME"' EXIT
 
-"$program" up -d --name desk --data-dir data --docker off --host-network off
+# The first releases have no schedule.
+schedule=()
+if [[ $("$program" up --help) == *--backup-dir* ]]; then
+    mkdir backups
+    # The test starts the member in another directory, where this path leads to its own `backups`.
+    schedule=(--backup-dir /proc/self/cwd/backups --backup-every 72h --backup-keep 7)
+fi
+"$program" up -d --name desk --data-dir data --docker off --host-network off "${schedule[@]}"
+"$program" keys replace --yes
 echo '(module (func (export "_start")))' >empty.wat
 "$program" image import empty:1 empty.wat
-"$program" apply -f "$releases/objects.yaml" --wait
+"$program" image import writer:1 "$releases/writer.wat"
+"$program" apply -f "$releases/objects.yaml" -f "$releases/data.yaml" --wait
 volume=(data/volumes/*)
 echo kept >"${volume[0]}/note"
+"$program" kv set default color green
+
+# Only a host can deploy a plugin, so these are the objects that its release would create.
+instances=instances timeout=handler-timeout denied=databases,entry-points,files,key-value,listening,missing-imports,service-variables
+grep -qaF coracle.dev/handler-timeout "$program" || instances=call-instances timeout=call-timeout
+grep -qaF missing-imports "$program" || denied=files,key-value,listening,service-variables
+image=plugins.coracle.dev/default/counter:$(sha256sum <"$releases/counter.wat" | cut -c-32)
+"$program" image import "$image" "$releases/counter.wat"
+"$program" apply --wait -f - <<END
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: counter, labels: {coracle.dev/plugin: counter}}
+spec:
+  revisionHistoryLimit: 0
+  selector: {matchLabels: {coracle.dev/plugin: counter}}
+  template:
+    metadata:
+      labels: {coracle.dev/plugin: counter}
+      annotations:
+        coracle.dev/allowed-hosts: ""
+        coracle.dev/denied-capabilities: $denied
+        coracle.dev/$instances: shared
+        coracle.dev/$timeout: 1.5s
+        coracle.dev/call-memory: "1048576"
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      nodeSelector: {interfaces.coracle.dev/denied-capabilities: "true"}
+      containers: [{name: plugin, image: "$image", imagePullPolicy: Never}]
+END
+
+# An idle volume takes a checkpoint after 30 seconds. The last row is only in its log.
+"$program" sql pvc/orders "CREATE TABLE orders (item TEXT); INSERT INTO orders VALUES (printf('%.100000c', 'x'))"
+for _ in $(seq 120); do
+    checkpoints=$(find data/replicated -name blocks -size +90k)
+    [ -z "$checkpoints" ] || break
+    sleep 1
+done
+[ -n "$checkpoints" ]
+"$program" sql pvc/orders "INSERT INTO orders VALUES ('tea')"
 "$program" snapshot save backup
 "$program" down --data-dir data
 # The test has another home.
 sed -i "s|^$HOME|..|" data/key-file
-rm -r .config/coracle/keys/directories
+rm -rf .config/coracle/keys/directories
 # Machine code is only a cache.
-tar --owner=0 --group=0 --exclude='*.coracle-code' -czf "$releases/$("$program" --version | cut -d' ' -f2).tar.gz" .config backup data
+tar --owner=0 --group=0 --sparse --exclude='*.coracle-code' --exclude='*.cwasm' -czf "$archive" .config backup data

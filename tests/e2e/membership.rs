@@ -8,6 +8,7 @@ pub(crate) mod hosts;
 pub(crate) mod kill_loop;
 pub(crate) mod machines;
 pub(crate) mod members;
+pub(crate) mod releases;
 pub(crate) mod revocation;
 pub(crate) mod stopping;
 pub(crate) mod upgrade;
@@ -26,6 +27,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     members::TESTS,
     revocation::TESTS,
     stopping::TESTS,
+    releases::TESTS,
     upgrade::TESTS,
     workers::TESTS,
 ];

@@ -435,6 +435,7 @@ const PURE_DEPENDENCIES: &[&str] = &[
     "serde_json",
     "sha2",
     "slog",
+    "strsim",
     "thiserror",
     "tracing",
 ];

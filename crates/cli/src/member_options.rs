@@ -43,6 +43,9 @@ const REMEMBERED: [&str; 20] = [
     "tls-san",
 ];
 
+/// The options of the backup schedule, which members remembered before the cluster stored it.
+const FORMER_SCHEDULE: [&str; 3] = [Backups::DIRECTORY_OPTION, "backup-every", "backup-keep"];
+
 /// Returns the parser of the names that `--reset` takes.
 pub(crate) fn resettable() -> PossibleValuesParser {
     PossibleValuesParser::new(REMEMBERED.into_iter().chain([Backups::DIRECTORY_OPTION]))
@@ -155,6 +158,25 @@ pub(crate) fn restore(up: Up, data_dir: &Path) -> Result<Up> {
 pub(crate) fn forget_members(data_dir: &Path) -> Result<()> {
     let mut options = MemberOptions::read(data_dir)?;
     options.0.remove("members");
+    options.save(data_dir)
+}
+
+/// Returns the backup schedule that an earlier version has remembered for this member.
+pub(crate) fn former_schedule(data_dir: &Path) -> Result<Backups> {
+    let mut options = MemberOptions::read(data_dir)?;
+    options
+        .0
+        .retain(|name, _| FORMER_SCHEDULE.contains(&name.as_str()));
+    let matches = command().try_get_matches_from(options.words())?;
+    Ok(Up::from_arg_matches(&matches)?.backups)
+}
+
+/// Forgets the [`former_schedule`] once the cluster has a schedule.
+pub(crate) fn forget_schedule(data_dir: &Path) -> Result<()> {
+    let mut options = MemberOptions::read(data_dir)?;
+    options
+        .0
+        .retain(|name, _| !FORMER_SCHEDULE.contains(&name.as_str()));
     options.save(data_dir)
 }
 

@@ -1,4 +1,4 @@
-//! Warnings about misspelled and misplaced annotations.
+//! Misspelled annotations are refused, and misplaced ones get a warning.
 
 use super::*;
 
@@ -19,15 +19,13 @@ fn cron_job(metadata: &str, name: &str, value: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_misspelled_or_misplaced_annotation_gets_a_warning() {
+async fn a_misplaced_annotation_gets_a_warning() {
     let cluster = cluster().await;
     let of_job = "/spec/jobTemplate/metadata";
     let of_pod = "/spec/jobTemplate/spec/template/metadata";
     for (metadata, name, advice) in [
         ("/metadata", "allowed-hosts", "in a pod template"),
         (of_job, "allowed-hosts", "in a pod template"),
-        (of_pod, "allowed-host", "no such annotation"),
-        ("/metadata", "scale-to-zro", "no such annotation"),
         (of_pod, "scale-to-zero", "metadata of the Deployment"),
     ] {
         let object = cron_job(metadata, &format!("coracle.dev/{name}"), "a.b");
@@ -42,12 +40,38 @@ async fn a_misspelled_or_misplaced_annotation_gets_a_warning() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_gets_one_warning_for_a_typo_and_none_for_a_known_annotation() {
+async fn an_unknown_annotation_is_refused_with_the_nearest_name() {
     let cluster = cluster().await;
-    let pod = "{apiVersion: v1, kind: Pod, spec: {containers: [{name: c, image: succeeds}]},
-        metadata: {name: p, annotations: {coracle.dev/exit-code: '3', coracle.dev/exit: '3'}}}";
-    let (_, text) = post(&cluster, "apply", pod).await;
-    assert_eq!(text.matches(IGNORED).count(), 1, "{text}");
+    let of_pod = "/spec/jobTemplate/spec/template/metadata";
+    for (metadata, name, nearest) in [
+        (of_pod, "allowed-host", "allowed-hosts"),
+        (of_pod, "call-instances", "instances"),
+        (of_pod, "call-timeout", "handler-timeout"),
+        ("/spec/jobTemplate/metadata", "core-dumps", "core-dump"),
+        ("/metadata", "scale-to-zro", "scale-to-zero"),
+    ] {
+        let object = cron_job(metadata, &format!("coracle.dev/{name}"), "1s");
+        let (code, text) = post(&cluster, "apply", &object).await;
+        assert_eq!(code, 422, "{text}");
+        let place = metadata[1..].replace('/', ".");
+        let error = format!("{place}.annotations[coracle.dev/{name}]: Forbidden");
+        assert!(text.contains(&error), "{text}");
+        assert!(text.contains(&format!(" coracle.dev/{nearest}")), "{text}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_documented_annotation_is_refused() {
+    let cluster = cluster().await;
+    let page = include_str!("../../../docs/reference/annotations.md");
+    let (annotations, _) = page.split_once("\n## Labels").unwrap();
+    let rows = annotations
+        .lines()
+        .filter_map(|row| row.strip_prefix("| [`"));
+    for name in rows.filter_map(|row| row.split('`').next()) {
+        let (code, text) = post(&cluster, "apply", &cron_job("/metadata", name, "1")).await;
+        assert_eq!(code, 200, "{name}: {text}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,18 +11,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Guest, Http, Token, User, eventually, finish, machines, program};
+use crate::harness::{Cluster, Http, Token, User, eventually, machines, program};
 use crate::membership::kill_loop::{CONFIG_MAPS, EXAMPLE, StopOnDrop, name, whole, write};
 use crate::membership::machines::{DEPLOYMENT, three};
 use crate::tests;
 
 tests! {
-    the_data_directory_and_the_backup_of_each_release_start: [Program("tar")],
+    a_backup_of_a_newer_version_is_not_restored: [],
     machines_of_two_versions_are_one_cluster_until_all_are_upgraded: [Members(3)],
 }
 
-/// The earlier releases, whose archives `scripts/record-release.sh` created.
-const RELEASES: [&str; 1] = ["0.1.0"];
 const MEMBERS: &str = "/coracle/v1/members";
 
 fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
@@ -138,70 +136,25 @@ fn three_of(earlier: &OsStr) -> [Cluster; 3] {
     [first, second, third]
 }
 
-fn the_data_directory_and_the_backup_of_each_release_start() {
-    for (release, restores) in RELEASES
-        .iter()
-        .flat_map(|release| [(release, false), (release, true)])
-    {
-        let mut cluster = Cluster::not_started();
-        let mut tar = Command::new("tar");
-        let archive = format!("{}/releases/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-        tar.args([
-            "-xzf",
-            &archive,
-            ".config",
-            if restores { "backup" } else { "data" },
-        ])
-        .current_dir(cluster.directory());
-        finish(tar).ok();
-        if restores {
-            let mut keys = cluster
-                .path(".config/coracle/keys")
-                .read_dir()
-                .into_iter()
-                .flatten()
-                .flatten();
-            let key = keys
-                .next()
-                .expect("the archive has the key")
-                .path()
-                .display()
-                .to_string();
-            cluster
-                .coracle(&[
-                    "snapshot",
-                    "restore",
-                    "backup",
-                    "--data-dir",
-                    "data",
-                    "--key-file",
-                    &key,
-                ])
-                .ok();
-        }
-        cluster.start(&["--name", "desk", "--listen", &format!("{}:0", cluster.ip())]);
-        assert_eq!(
-            cluster.get("/apis/example.com/v1/notes/first")["text"],
-            "kept"
-        );
-        eventually("the pod serves with its Secret", || {
-            let response = cluster.read("service/web:3000/proxy/");
-            if response.text.starts_with("Hello") {
-                Ok(())
-            } else {
-                Err(response)
-            }
-        });
-        cluster.import("reader:1", &Guest::new().cat("note").wat());
-        cluster.apply(
-            "{apiVersion: v1, kind: Pod, metadata: {name: reader}, spec: {restartPolicy: Never,
-              automountServiceAccountToken: false, volumes: [{name: data, persistentVolumeClaim: {claimName: data}}],
-              initContainers: [{name: imported, image: 'empty:1'}],
-              containers: [{name: c, image: 'reader:1', volumeMounts: [{name: data, mountPath: /data}]}]}}",
-        );
-        cluster.until_ready("pod/reader");
-        assert_eq!(cluster.logs("reader -c c -f"), "kept\n");
-    }
+fn a_backup_of_a_newer_version_is_not_restored() {
+    let mut newer = Cluster::not_started();
+    let level = u64::from(coracle::cli::FEATURE_LEVEL) + 1;
+    let mut next_version = program(newer.directory());
+    next_version.env("CORACLE_FEATURE_LEVEL", level.to_string());
+    let listen = format!("{}:0", newer.ip());
+    newer.run_program(next_version, &["up", "--listen", &listen]);
+    newer.wait("the level is used", MEMBERS, |list| {
+        list["featureLevel"] == level
+    });
+    // The command is of this version, so it saves the backup but cannot verify it.
+    newer.coracle(&["snapshot", "save", "backup"]).fails();
+    let restore = ["snapshot", "restore", "backup", "--data-dir", "restored"];
+    let refusal = newer.coracle(&restore).fails();
+    assert!(
+        refusal.contains(&format!("is of feature level {level}")),
+        "{refusal}"
+    );
+    assert!(!newer.path("restored").exists());
 }
 
 fn an_old_version_does_not_come_back(member: &mut Cluster, old: u64) {

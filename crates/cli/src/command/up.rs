@@ -600,6 +600,13 @@ async fn serve(
     }
     print_network(up, cluster);
     let connection = Connection::in_process(cluster);
+    if let Some(directory) = data_dir
+        && let Err(error) = schedule::migrate(&connection, directory).await
+    {
+        note(&format!(
+            "warning: this member saves no backups until its next start: {error:#}"
+        ));
+    }
     schedule::apply_at_start(&connection, up).await?;
     // Do not print a join token from a service, because other users may read the journal.
     let is_service = up.background.is_service();

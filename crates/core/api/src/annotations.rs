@@ -6,6 +6,7 @@ pub mod compose;
 pub mod core_dump;
 pub mod initialize;
 pub mod interfaces;
+pub mod known;
 pub mod outgoing;
 pub mod scale_to_zero;
 

@@ -13,6 +13,7 @@ use coracle_base::OrderBy as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::cluster::migration;
 use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
 use crate::typed::{
     PersistentVolume, PersistentVolumeClaim, StorageClass, TopologySelectorLabelRequirement, Volume,
@@ -277,7 +278,10 @@ impl<'a> PersistentVolume<'a> {
     /// Whether the volume is empty because the restore that it was created for has not succeeded
     /// yet.
     pub fn awaits_restore(self) -> bool {
-        self.metadata().annotations().get(RESTORE_PENDING).is_some()
+        let annotations = self.metadata().annotations();
+        // No pod may start with the volume in the moment before the leader has migrated it.
+        annotations.get(RESTORE_PENDING).is_some()
+            || annotations.get(migration::AWAITS_RESTORE).is_some()
     }
 
     /// Explains why no pod may start with the volume right now. The message completes a sentence

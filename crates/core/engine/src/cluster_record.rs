@@ -26,6 +26,9 @@ pub struct ClusterRecord {
     pub withholds_name: bool,
     /// The lowest feature level of all members at the last check. It never decreases.
     pub feature_level: u32,
+    /// A feature level for which a leader has found all stored objects migrated. It spares later
+    /// leaders that search.
+    pub migrated_level: u32,
     /// The feature level that each member's binary reports.
     pub levels: BTreeMap<MemberId, u32>,
     /// The memory in bytes of each member that can measure it. The API server derives the store's
@@ -43,12 +46,16 @@ pub struct ClusterRecord {
 }
 
 /// The public parts of a cluster's keys. The controllers and the API server publish them.
+///
+/// A member reads them before any leader can migrate them, so it must know their former names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PublicKeys {
     /// The CA certificate for the API server and its users, in PEM.
+    #[serde(alias = "authority")]
     pub ca: String,
     /// The front proxy's CA certificate, in PEM.
+    #[serde(alias = "frontProxyAuthority")]
     pub front_proxy_ca: String,
     /// The keys of ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
     pub token_keys: String,
@@ -60,6 +67,14 @@ impl ClusterRecord {
         view.object(&key())
             .and_then(|object| Self::read(object))
             .unwrap_or_default()
+    }
+
+    /// Reads only the feature level, because this version may be unable to decode the rest of a
+    /// newer one's record.
+    pub(crate) fn level_of(view: &View) -> u32 {
+        let record = view.object(&key()).map(|object| object.value(None));
+        let level = record.and_then(|record| record["spec"]["featureLevel"].as_u64());
+        level.map_or(0, |level| u32::try_from(level).unwrap_or(u32::MAX))
     }
 
     /// Writes the record unconditionally.

@@ -21,6 +21,7 @@ use crate::forward::{Accepted, Forwards};
 use crate::idle::IdleDetector;
 use crate::leader::Leader;
 use crate::leader::key_value_gc::Removal;
+use crate::leader::migration::Migration;
 use crate::membership::autopilot::{self, Autopilot, AutopilotOptions};
 use crate::membership::members::{MEMBERS, MemberRecord, Wants};
 use crate::membership::shared_address::{self, AddressLease, SharedAddress};
@@ -95,6 +96,7 @@ pub struct ControlPlane {
     pub(crate) options: ControlPlaneOptions,
     pub(crate) levels: Levels,
     pub(crate) removal: Removal,
+    pub(crate) migration: Migration,
     trim: Trim,
     raft: raft::Member,
     store: Store,
@@ -229,6 +231,7 @@ impl ControlPlane {
             counts: Counts::default(),
             levels: Levels::default(),
             removal: Removal::default(),
+            migration: Migration::default(),
             trim: Trim::default(),
             options,
         }
@@ -350,6 +353,7 @@ impl ControlPlane {
             leader,
             autopilot,
             self.removal.next_wakeup(),
+            self.migration.next_wakeup(),
             self.trim.due,
             self.address.next_wakeup(),
             hangs,
@@ -393,6 +397,7 @@ impl ControlPlane {
         if !self.current && !std::mem::replace(&mut self.is_read_pending, true) {
             self.step_raft(now, raft::Input::ReadIndex(OWN_READ), &mut out);
         }
+        self.migrate(now, &mut out);
         self.check_rows(now, &mut out);
         self.trim_window(now, &mut out);
         self.share_address(now, &mut out);

@@ -10,20 +10,44 @@ use std::time::Duration;
 use coracle_api::Revision;
 use coracle_base::Now;
 use coracle_raft::MemberId;
+use coracle_store::View;
 
 use crate::cluster_record::{CLUSTERS, ClusterRecord};
 use crate::control_plane::ControlPlane;
+use crate::leader::migration;
 use crate::membership::members::{MEMBERS, MemberRecord};
 use crate::{Input, Output, ProposalId};
 
 /// This binary's feature level. It increases with every version that writes data its predecessor
 /// cannot read.
-pub const FEATURE_LEVEL: u32 = 1;
+///
+/// Released versions have had the levels 2, 3 and 1, in that order. This one reads the data of all
+/// of them.
+pub const FEATURE_LEVEL: u32 = 4;
 /// How often a member proposes its level until the record has it, and how often the leader checks
 /// the others'.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The id of a member's own proposals, which no client waits for.
 pub(crate) const OWN_PROPOSAL: ProposalId = ProposalId(u64::MAX);
+
+/// Stored state that only a newer version can read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "its cluster is of feature level {0}, and this version of Coracle knows {FEATURE_LEVEL}: use a newer one"
+)]
+pub struct NewerLevel(u32);
+
+/// Checks that a member of this version could start from a state.
+///
+/// # Errors
+///
+/// Fails if the state's feature level exceeds [`FEATURE_LEVEL`].
+pub fn check_level(view: &View) -> Result<(), NewerLevel> {
+    match ClusterRecord::level_of(view) {
+        level if level > FEATURE_LEVEL => Err(NewerLevel(level)),
+        _ => Ok(()),
+    }
+}
 
 /// A member's knowledge of the cluster's level.
 #[derive(Debug, Default)]
@@ -58,7 +82,7 @@ impl ControlPlane {
         let changed = self.view().last_change(&CLUSTERS);
         if self.levels.seen != Some(changed) {
             self.levels.seen = Some(changed);
-            self.levels.level = ClusterRecord::of(self.view()).feature_level;
+            self.levels.level = ClusterRecord::level_of(self.view());
             if self.levels.level > self.options.feature_level {
                 out.push(Output::Outdated {
                     cluster: self.levels.level,
@@ -134,6 +158,11 @@ impl ControlPlane {
                 .collect();
             if let Some(least) = levels.and_then(|levels| levels.into_iter().min()) {
                 record.feature_level = record.feature_level.max(least);
+            }
+            if record.migrated_level < record.feature_level
+                && migration::is_complete(self.view(), record.feature_level)
+            {
+                record.migrated_level = record.feature_level;
             }
         }
         (record != before).then_some(record)

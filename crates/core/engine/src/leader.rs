@@ -5,6 +5,7 @@
 
 pub(crate) mod action;
 pub(crate) mod key_value_gc;
+pub(crate) mod migration;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

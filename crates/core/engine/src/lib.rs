@@ -34,10 +34,11 @@ pub use cluster_record::{CLUSTERS, ClusterRecord, PublicKeys};
 pub use control_plane::{
     ControlPlane, ControlPlaneOptions, Restored, SNAPSHOT_AFTER_BYTES, default_controllers,
 };
-pub use feature_level::FEATURE_LEVEL;
+pub use feature_level::{FEATURE_LEVEL, NewerLevel, check_level};
 pub use inbox::{InboxOrder, Priority};
 pub use input::{CLOCK_DRIFT_MAX, Input, ProposalId, clock_jumped};
 pub use leader::action::ActionId;
+pub use leader::migration::migrate_backup;
 pub use membership::autopilot::AutopilotOptions;
 pub use membership::members::{MEMBERS, MEMBERS_MAX, MemberRecord, Wants};
 pub use membership::small_members::{SmallMember, small_members};

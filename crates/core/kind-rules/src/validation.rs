@@ -4,13 +4,13 @@
 //! The checks run on JSON that has already passed strict decoding, and treat a field of the wrong
 //! type as absent. They never read the cluster's state: checks that need it belong to admission.
 
+pub mod annotations;
 pub mod field;
 pub mod label;
 pub mod meta;
 pub use coracle_api::name;
 
 pub(crate) mod admission;
-pub(crate) mod annotations;
 pub(crate) mod claim;
 pub(crate) mod container;
 pub mod go_value;

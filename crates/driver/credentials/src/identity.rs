@@ -74,13 +74,16 @@ pub struct Identity {
 /// state.
 ///
 /// A data directory stores them as JSON in the CA key's file, so that a single write replaces all
-/// of them.
+/// of them. A member needs them before any leader can migrate them, so it must know their former
+/// names.
 #[derive(Clone, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Replacement {
     /// The number of replacements, this one included.
     pub(crate) generation: u64,
+    #[serde(alias = "authority")]
     ca: CertificateAuthority,
+    #[serde(alias = "frontProxyAuthority")]
     front_proxy_ca: CertificateAuthority,
     /// The signing key for ServiceAccount tokens, in PEM format.
     token_key: String,

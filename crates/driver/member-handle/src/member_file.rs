@@ -40,13 +40,15 @@ pub struct MemberFile {
 }
 
 /// The certificates that a worker receives instead of the cluster's keys. They are all public and
-/// in PEM format.
+/// in PEM format. The aliases are their names in the file of an earlier version.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct WorkerCertificates {
     /// The certificate that the worker presents to its peers.
     pub own: String,
+    #[serde(alias = "peer_authority")]
     pub peer_ca: String,
     /// The CA that the worker's join token pinned.
+    #[serde(alias = "authority")]
     pub ca: String,
     /// The cluster's name in multicast DNS.
     pub short_name: String,

@@ -257,6 +257,9 @@ fn plan(
         lost,
         workers,
     } = recovery::recover(id, data, new_id, &random_token()?, now).map_err(corrupt)?;
+    coracle_engine::check_level(&before).map_err(|source| {
+        Error::new(ErrorKind::Invalid, "this data cannot be recovered").because(source)
+    })?;
     let volumes = MemberRecord::find(&before, id)
         .iter()
         .flat_map(|own| before.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &own.name))

@@ -22,8 +22,8 @@ use coracle_disk::{
     BackupContents, BackupHead, BackupKey, BackupPieces, BackupSections, BackupSource,
     DataDirectory, NewFile, check_vacant, create_atomically, read_backup, reset_to_snapshot,
 };
-use coracle_engine::ClusterRecord;
 use coracle_engine::recovery::{self, NewCluster};
+use coracle_engine::{ClusterRecord, check_level, migrate_backup};
 use coracle_member_handle::clock::Clock;
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_raft::SnapshotMark;
@@ -389,7 +389,9 @@ fn build(directory: &DataDirectory, contents: &BackupContents, store: Store) -> 
     let now = Clock::system().now().wall;
     let NewCluster { store, pointer } = recovery::restore(store, saved_at, &random_token()?, now);
     reset_to_snapshot(directory, &mut log, pointer, &store.view().snapshot())?;
-    Identity::restore(directory, &contents.identity)
+    Identity::restore(directory, &contents.identity)?;
+    // A member cannot start with keys that it cannot load.
+    Identity::load_or_create(directory, None).map(drop)
 }
 
 /// Reads and verifies a backup's state, and returns it with a reader for the remaining parts.
@@ -411,13 +413,16 @@ fn read_stream(
     key: &BackupKey,
 ) -> Result<(BackupSummary, BackupContents, Store, BackupSections), Error> {
     let (head, contents, sections) = read_backup(stream, file, key)?;
-    let store = Store::restore(StoreOptions::default(), &contents.state).map_err(|source| {
-        // The state is authenticated, so it is not damaged.
+    let refusal = || {
         let message = format!("{} cannot be used", file.display());
-        let remedy = coracle_disk::Remedy::OtherVersion;
-        Error::new(ErrorKind::Corrupt, message).because(remedy.after(source))
-    })?;
+        Error::new(ErrorKind::Corrupt, message)
+    };
+    // The state is authenticated, so it is not damaged.
+    let mut store = Store::restore(StoreOptions::default(), &contents.state)
+        .map_err(|source| refusal().because(coracle_disk::Remedy::OtherVersion.after(source)))?;
     let view = store.view();
+    check_level(&view).map_err(|source| refusal().because(source))?;
+    migrate_backup(&mut store, contents.term);
     let objects = view
         .resources()
         .iter()

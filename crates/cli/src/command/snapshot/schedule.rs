@@ -6,12 +6,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use coracle::cli;
 use coracle_base::human_duration;
-use coracle_routes::table::{EndBackupSchedule, SetBackupSchedule};
-use coracle_routes::types::ScheduleChange;
+use coracle_routes::table::{EndBackupSchedule, GetStatus, SetBackupSchedule};
+use coracle_routes::types::{ScheduleChange, StatusParameters};
 use coracle_why::BackupState;
 
 use crate::args::{Backups, Up};
 use crate::connection::Connection;
+use crate::member_options;
 use crate::terminal::{note, print_line};
 
 /// Refuses a wrong directory before a member is started or installed for it.
@@ -20,6 +21,28 @@ pub(crate) fn check_directory(options: &Backups, data_dir: Option<&Path>) -> Res
         && !options.end_the_schedule()
     {
         cli::check_backup_directory(&absolute(directory)?, data_dir)?;
+    }
+    Ok(())
+}
+
+/// Moves the schedule that an earlier version has kept in a member's options into the cluster.
+/// After a failure the options stay, so the next start tries again.
+pub(crate) async fn migrate(connection: &Connection, data_dir: &Path) -> Result<()> {
+    let former = member_options::former_schedule(data_dir)?;
+    if let Some(directory) = &former.directory {
+        let parameters = StatusParameters::default();
+        match connection.call(GetStatus, &parameters, &()).await?.backups {
+            Some(backups) => note(&format!(
+                "warning: a cluster has one backup schedule, so this member saves no more backups in {}; member {} saves them in {}",
+                directory.display(),
+                backups.member,
+                backups.directory
+            )),
+            None => apply(connection, &former).await?,
+        }
+    }
+    if former.are_given() {
+        member_options::forget_schedule(data_dir)?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 //!
 //! The plugins that mutate a new object are part of its kind's strategy (`Strategy::admit`).
 
+mod annotation_names;
 mod external_ips;
 mod limit_ranger;
 mod namespace_images;
@@ -44,6 +45,7 @@ pub(crate) fn validate(
         }
     }
     // These rules are Coracle's own, so no set of plugins turns them off.
+    annotation_names::admit(context, object, old)?;
     namespace_images::admit(context, object)?;
     external_ips::admit(context, object, old)
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::cluster::migration;
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::kept::KeptFiles;
 use coracle_api::storage::{DIRECTORY, DIRECTORY_FAILED, VOLUME_PROTECTION, attribute};
@@ -109,6 +110,10 @@ impl MemberController for VolumeDirectories {
         let Some(object) = self.own_volume(context.view, key) else {
             return Step::end(Requeue::OnChange);
         };
+        // Until the leader has migrated it, the volume would look like one without a directory.
+        if migration::migrated(object, 0).is_some() {
+            return Step::end(Requeue::OnChange);
+        }
         let volume = Volume {
             object: Arc::clone(object),
             value: object.value(None),

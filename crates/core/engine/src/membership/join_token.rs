@@ -38,7 +38,7 @@ const JOINED: &str = "coracle-joined-members";
 /// member or replacing the CA revokes the token. An attacker could write the next generation's
 /// number into a Secret, but cannot predict the next hash.
 const CREATOR: &str = "coracle-member";
-const CA_HASH: &str = "coracle-ca-hash";
+const CA_HASH: &str = coracle_api::cluster::migration::CA_HASH;
 const ID_CHARS: usize = 6;
 const SECRET_CHARS: usize = 16;
 /// The maximum number of tokens in a cluster, and a token's maximum lifetime.

@@ -1,18 +1,53 @@
-//! Warnings about annotations under `coracle.dev/` that nothing will read.
+//! Annotations under `coracle.dev/` that nothing will read.
 //!
-//! Some annotations restrict a pod, so a typo or a wrong place must not go unnoticed. They are not
-//! refused, because a newer member may know more names.
+//! Some annotations restrict a pod, so a typo or a wrong place must not go unnoticed. An unknown
+//! name is refused. A known one in the wrong place gets a warning, because tools such as Kustomize
+//! put an annotation on an object and on its templates alike.
 
-use coracle_api::annotations::{self, calls, core_dump, initialize, scale_to_zero};
+use coracle_api::Cause;
+use coracle_api::annotations::known::{self, POD, Unknown};
+use coracle_api::cluster::migration;
 use coracle_api::json::{entries, text};
-use coracle_api::well_known::IMAGE_QUOTA_ANNOTATION;
-use coracle_api::{ingress, storage};
 use serde_json::Value;
 
-const PREFIX: &str = "coracle.dev/";
-const POD: &str = "Pod";
-/// The kinds in whose annotations Coracle keeps its own state, under names that are not listed here.
-const WITH_STATE: [&str; 4] = ["Event", "Node", "PersistentVolume", "PersistentVolumeClaim"];
+use super::field::{Causes, FieldPath};
+
+/// Returns the errors for the unknown annotations that a write adds. An earlier version may have
+/// stored others, which must not keep the object from being updated or deleted.
+pub fn check_names(object: &Value, old: Option<&Value>) -> Vec<Cause> {
+    let unknown = known::unknown_in(object);
+    let stored = match old {
+        Some(old) if !unknown.is_empty() => known::unknown_in(old),
+        _ => Vec::new(),
+    };
+    let mut causes = Causes::new();
+    for annotation in unknown.iter().filter(|it| !stored.contains(it)) {
+        causes.forbidden(&path_of(annotation), &why_unknown(&annotation.name));
+    }
+    causes.into_vec()
+}
+
+fn path_of(annotation: &Unknown) -> FieldPath {
+    let steps = annotation.place.split('/').skip(1);
+    let place = steps.fold(FieldPath::default(), |path, step| match step.parse() {
+        Ok(index) => path.index(index),
+        Err(_) => path.child(step),
+    });
+    place.key(&annotation.name)
+}
+
+fn why_unknown(name: &str) -> String {
+    if let Some(current) = migration::current_name(name) {
+        return format!("Coracle knows no such annotation; it was renamed to {current}");
+    }
+    let nearest = known::settings()
+        .map(|(setting, _)| setting)
+        .min_by_key(|setting| strsim::levenshtein(name, setting));
+    format!(
+        "Coracle knows no such annotation; the nearest is {}",
+        nearest.unwrap_or_default()
+    )
+}
 
 /// Returns the warnings for the annotations that a write adds to an object.
 pub(crate) fn of_object(object: &Value, old: Option<&Value>) -> Vec<String> {
@@ -34,44 +69,21 @@ pub(crate) fn of_template(template: &Value, kind: &str, at: &str) -> Vec<String>
 fn names(object: &Value) -> impl Iterator<Item = &str> {
     entries(&object["metadata"], "annotations")
         .map(|(name, _)| name.as_str())
-        .filter(|name| name.starts_with(PREFIX) && *name != annotations::CONFLICT)
+        .filter(|name| name.starts_with(known::PREFIX))
 }
 
 fn warning(name: &str, kind: &str, at: &str) -> Option<String> {
-    let reason = match kind_of(name) {
-        Some(expected) if expected == kind => return None,
-        Some(POD) => "it belongs on a Pod or in a pod template".to_owned(),
-        Some(expected) => format!("it belongs in the metadata of the {expected}"),
-        None if WITH_STATE.contains(&kind) => return None,
-        None => format!("Coracle knows no such annotation for the kind {kind}"),
+    let reason = match known::settings().find(|(setting, _)| *setting == name) {
+        Some((_, expected)) if expected == kind => return None,
+        Some((_, POD)) => "it belongs on a Pod or in a pod template".to_owned(),
+        Some((_, expected)) => format!("it belongs in the metadata of the {expected}"),
+        // A node still applies a former name until the stored object has been migrated.
+        None if known::is_unknown(name) && migration::current_name(name).is_none() => {
+            why_unknown(name)
+        }
+        None => return None,
     };
     Some(format!(
         "{at}metadata.annotations[{name}]: has no effect; {reason}"
     ))
-}
-
-/// The kind on which Coracle reads this annotation.
-fn kind_of(name: &str) -> Option<&'static str> {
-    match name {
-        calls::FUEL
-        | calls::INSTANCES
-        | calls::MEMORY
-        | calls::TIMEOUT
-        | core_dump::CORE_DUMP
-        | initialize::INITIALIZE
-        | annotations::compose::DEPENDS_ON
-        | annotations::EXIT_CODE
-        | annotations::PLUGIN_GRANTS
-        | annotations::PLUGIN_INITIALIZED => Some(POD),
-        _ if annotations::immutable().any(|known| known == name) => Some(POD),
-        scale_to_zero::ANNOTATION
-        | scale_to_zero::STOPPED_REPLICAS
-        | annotations::compose::FINISHED_POD => Some("Deployment"),
-        annotations::compose::HOST_NAMES => Some("Service"),
-        IMAGE_QUOTA_ANNOTATION => Some("Namespace"),
-        ingress::SHARED_HOSTS => Some("IngressClass"),
-        storage::DATABASE => Some("PersistentVolumeClaim"),
-        storage::RELEASE_COPIES => Some("Node"),
-        _ => None,
-    }
 }

@@ -1,12 +1,15 @@
 //! A worker's view of its pod.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
+use coracle_api::cluster::migration;
 use coracle_api::resources::PODS;
 use coracle_api::typed::{Container, Pod, PodSpec, PodStatus, StringMap, seconds};
+use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::workload::pod::CONTAINER_LISTS;
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Revision, Uid};
 use coracle_base::Collect as _;
@@ -256,11 +259,24 @@ impl PodView {
 
     /// Returns the metadata that the pod's containers may read on this node.
     pub(crate) fn exposed_metadata(&self, node: &str) -> PodMetadata {
-        let annotations = self
+        let mut annotations: BTreeMap<String, String> = self
             .annotations()
             .entries()
             .map(|(key, value)| (key.into(), value.into()))
             .collect_map();
+        // A pod keeps its former names until the last member is upgraded, and in a checkpoint.
+        for (former, value) in self.annotations().entries() {
+            if let Some((name, value)) = migration::current_annotation(former, value) {
+                annotations
+                    .entry(name.into())
+                    .or_insert_with(|| value.into());
+            }
+        }
+        if self.metadata().labels.contains_key(PLUGIN_LABEL)
+            && let Some(denied) = migration::plugin_denials(self.annotations())
+        {
+            annotations.insert(DENIED_CAPABILITIES.into(), denied);
+        }
         PodMetadata {
             node: node.into(),
             labels: self.metadata().labels.clone(),

@@ -1,7 +1,7 @@
 //! The rules for restoring a namespace's objects: which ones, in which order, and without which
 //! fields. They mostly follow Velero's.
 
-use coracle_api::annotations::UNFINISHED_RESTORE;
+use coracle_api::annotations::{UNFINISHED_RESTORE, known};
 use coracle_api::json::{items, text};
 use coracle_api::resources::{
     CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES,
@@ -117,7 +117,11 @@ pub fn has_finished(object: &SavedObject) -> bool {
 pub fn desired(kind: &Resource, stored: &Value) -> Value {
     let resource = &kind.group_resource;
     let mut object = stored.clone();
-    let metadata = &stored["metadata"];
+    // The version that saved these has ignored them, and this one would refuse the object.
+    for unknown in known::unknown_in(stored) {
+        remove(&mut object, &unknown.place, &[&unknown.name]);
+    }
+    let metadata = &object["metadata"].take();
     let map = |field: &str| metadata[field].as_object().cloned().unwrap_or_default();
     let finalizers: Vec<&Value> = items(metadata, "finalizers")
         .iter()
