@@ -199,6 +199,8 @@ Environment={variables}
 {user}Restart=on-failure
 RestartSec=5
 KillMode=mixed
+# The kernel kills a compiler that runs out of memory, which must not stop the member.
+OOMPolicy=continue
 TimeoutStopSec={stop_seconds}
 
 [Install]
