@@ -9,6 +9,7 @@ use bollard::models::ExecConfig;
 use coracle_runtime::{ContainerId, ProbeResult};
 use futures_util::StreamExt as _;
 
+use crate::engine::is_missing;
 use crate::error::DockerError;
 use crate::shared::{Shared, Tracked};
 
@@ -99,11 +100,12 @@ async fn still_running(shared: &Shared, docker: &Docker, id: &ContainerId) -> us
     let known = shared.lingering.lock().get(id).cloned().unwrap_or_default();
     let mut exited = Vec::new();
     for exec in &known {
-        if docker
-            .inspect_exec(exec)
-            .await
-            .is_ok_and(|found| found.running != Some(true))
-        {
+        let has_ended = match docker.inspect_exec(exec).await {
+            Ok(found) => found.running != Some(true),
+            // The Engine forgets a command some minutes after its end, and when it restarts.
+            Err(error) => is_missing(&error),
+        };
+        if has_ended {
             exited.push(exec.clone());
         }
     }
@@ -158,4 +160,30 @@ async fn run(
 
 fn seconds(timeout: Duration) -> String {
     format!("{}s", timeout.as_secs_f64())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake_engine::{FakeEngine, FakeHost};
+    use crate::options::DockerOptions;
+
+    #[tokio::test]
+    async fn a_command_that_the_engine_has_forgotten_has_ended() {
+        let engine = FakeEngine::new(|request| match request {
+            "GET /exec/running/json" => (200, br#"{"Running":true}"#.to_vec()),
+            "GET /exec/unclear/json" => (500, br#"{"message":"busy"}"#.to_vec()),
+            _ => (404, br#"{"message":"No such exec instance"}"#.to_vec()),
+        });
+        let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
+        let shared = Shared::new(options, "unused".into(), Arc::new(FakeHost::default()));
+        let id = ContainerId {
+            pod: "uid".into(),
+            container: "web".into(),
+            instance: 0,
+        };
+        let commands = ["running", "unclear", "forgotten"].map(String::from);
+        shared.lingering.lock().insert(id.clone(), commands.into());
+        assert_eq!(still_running(&shared, &engine.client().await, &id).await, 2);
+    }
 }
