@@ -8,7 +8,7 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
-use bollard::query_parameters::{InspectNetworkOptions, ListNetworksOptions};
+use bollard::query_parameters::ListNetworksOptions;
 use futures_util::future::BoxFuture;
 
 use crate::engine::{Engine, describe, is_missing, pause};
@@ -31,23 +31,11 @@ const REMOVAL_ATTEMPTS_MAX: usize = 5;
 ///
 /// Returns Docker's message, for example if another network uses the range.
 pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(), DockerError> {
-    let name = options.network();
-    match docker
-        .inspect_network(&name, None::<InspectNetworkOptions>)
-        .await
+    if keep_only(docker, options, &[options.pod_range])
+        .await?
+        .is_some()
     {
-        Ok(found) => {
-            let subnet = found
-                .ipam
-                .and_then(|ipam| ipam.config?.into_iter().next()?.subnet);
-            if subnet.as_deref() == Some(options.subnet().0.as_str()) {
-                return Ok(());
-            }
-            // The node has been assigned a different range since the network was created.
-            docker.remove_network(&name).await?;
-        }
-        Err(error) if is_missing(&error) => {}
-        Err(error) => return Err(error.into()),
+        return Ok(());
     }
     match docker.create_network(request(options)).await {
         Ok(_) => Ok(()),
@@ -78,6 +66,37 @@ pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(
     }
 }
 
+/// Keeps one network that has the node's name and one of these ranges, and returns that range. It
+/// removes all others with that name, which the node has left when it had another range or another
+/// data directory. Docker 20.10 allows several networks with one name, but starts no container then.
+async fn keep_only(
+    docker: &Docker,
+    options: &DockerOptions,
+    ranges: &[(Ipv4Addr, u8)],
+) -> Result<Option<(Ipv4Addr, u8)>, Error> {
+    let name = options.network();
+    let filters = Some(HashMap::from([("name".to_owned(), vec![name.clone()])]));
+    let networks = docker
+        .list_networks(Some(ListNetworksOptions { filters }))
+        .await?;
+    let mut candidate = options.clone();
+    let mut kept = None;
+    // The filter also matches a part of a name.
+    for network in networks.iter().filter(|it| it.name.as_ref() == Some(&name)) {
+        let subnet = subnet(network);
+        let range = ranges.iter().copied().find(|range| {
+            candidate.pod_range = *range;
+            subnet == Some(candidate.subnet().0)
+        });
+        if kept.is_none() && range.is_some() {
+            kept = range;
+        } else if let Some(id) = &network.id {
+            docker.remove_network(id).await?;
+        }
+    }
+    Ok(kept)
+}
+
 /// Describes the node and cluster whose network uses this range.
 async fn holder(docker: &Docker, range: &str) -> Option<String> {
     let networks = of_clusters(docker).await.into_iter();
@@ -91,8 +110,8 @@ async fn holder(docker: &Docker, range: &str) -> Option<String> {
 }
 
 /// Creates the node's network with the first of these ranges that is free in the Engine, so that
-/// clusters do not collide. The network then belongs to the node. Returns `None` if the Engine is
-/// unavailable or no range is free.
+/// clusters do not collide. The network then belongs to the node. A node that joins again keeps the
+/// network that it has left. Returns `None` if the Engine is unavailable or no range is free.
 pub fn reserve(
     mut options: DockerOptions,
     ranges: Vec<(Ipv4Addr, u8)>,
@@ -103,6 +122,11 @@ pub fn reserve(
             .await
             .ok()?
             .ok()?;
+        // If an old network is still in use, `ensure` removes it after its containers.
+        let kept = tokio::time::timeout(RESERVE_WAIT, keep_only(&docker, &options, &ranges));
+        if let Some(range) = kept.await.ok()?.ok()? {
+            return Some(range);
+        }
         for range in ranges.into_iter().take(RANGES_MAX) {
             options.pod_range = range;
             let created =
@@ -156,10 +180,10 @@ async fn remove_stale_networks(docker: &Docker, options: &DockerOptions) -> bool
             .is_some_and(|owner| owner.liveness() == Liveness::Alive);
         if subnet(&network).as_deref() == Some(range.as_str())
             && !lives
-            && let Some(name) = network.name
+            && let Some(id) = network.id
         {
             // Docker refuses to remove a network that still has containers.
-            gave |= docker.remove_network(&name).await.is_ok();
+            gave |= docker.remove_network(&id).await.is_ok();
         }
     }
     gave
@@ -210,6 +234,44 @@ mod tests {
 
     use super::*;
     use crate::fake_engine::FakeEngine;
+
+    /// An Engine on which the node `n1` has left two networks, and `n10` has one.
+    fn engine_with_old_networks() -> FakeEngine {
+        let network = |id: &str, node: &str, subnet: &str| serde_json::json!({"Id": id, "Name": format!("coracle-c1-{node}"), "IPAM": {"Config": [{"Subnet": subnet}]}});
+        let networks = serde_json::json!([
+            network("first", "n1", "10.42.1.0/25"),
+            network("second", "n1", "10.42.2.0/25"),
+            network("other", "n10", "10.42.3.0/25"),
+        ]);
+        FakeEngine::new(move |request| match request.split('?').next().unwrap() {
+            "GET /networks" => (200, networks.to_string().into_bytes()),
+            "POST /networks/create" => (201, br#"{"Id":"new","Warning":""}"#.to_vec()),
+            "DELETE /networks/first" | "DELETE /networks/second" => (204, Vec::new()),
+            _ => (404, br#"{"message":"not found"}"#.to_vec()),
+        })
+    }
+
+    #[tokio::test]
+    async fn a_node_ends_up_with_one_network_of_its_name() {
+        let range = |third| (Ipv4Addr::new(10, 42, third, 0), 24);
+        for (third, removed, created) in [(2, 1, 0), (4, 2, 1)] {
+            let engine = engine_with_old_networks();
+            let options = DockerOptions::new("c1", "n1", range(third));
+            ensure(&engine.client().await, &options).await.unwrap();
+            assert_eq!(engine.asked("DELETE /networks/"), removed);
+            assert_eq!(engine.asked("POST /networks/create"), created);
+        }
+
+        let engine = engine_with_old_networks();
+        let mut options = DockerOptions::new("c1", "n1", range(0));
+        options.socket.clone_from(&engine.socket);
+        assert_eq!(
+            reserve(options, vec![range(4), range(2)]).await,
+            Some(range(2))
+        );
+        assert_eq!(engine.asked("DELETE /networks/first"), 1);
+        assert_eq!(engine.asked("POST /networks/create"), 0);
+    }
 
     #[tokio::test]
     async fn a_network_is_removed_once_its_last_container_has_left() {

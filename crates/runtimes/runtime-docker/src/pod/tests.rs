@@ -31,6 +31,7 @@ impl Node {
             "GET /containers/coracle_POD_old_default_old/json" => {
                 (200, old.to_string().into_bytes())
             }
+            "GET /networks" => (200, b"[]".to_vec()),
             "POST /networks/create" => (201, br#"{"Id":"bridge","Warning":""}"#.to_vec()),
             "POST /containers/create" => (201, br#"{"Id":"new","Warnings":[]}"#.to_vec()),
             "POST /containers/new/start" => {
