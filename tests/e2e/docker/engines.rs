@@ -8,6 +8,8 @@ use crate::harness::{Advice, Cluster, Docker, Engine, Guest, Options, User, even
 use crate::tests;
 
 tests! {
+    a_member_with_a_new_data_directory_runs_containers_beside_its_old_network: [Docker],
+    volumes_can_be_mounted_inside_a_config_map_and_at_a_relative_path: [Docker],
     a_restarted_engine_gets_its_pods_back_and_wasm_is_unaffected: [Docker, OwnDocker],
     clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster: [Docker, OwnDocker, Members(3)],
     without_the_host_network_an_engine_in_another_network_serves_no_ports: [Docker, OwnDocker],
@@ -252,4 +254,55 @@ fn without_the_host_network_an_engine_in_another_network_serves_no_ports() {
         &pod("server", "exec sleep 100000", &json!({}), &ports),
     );
     cluster.until_ready("pod/server");
+}
+
+fn a_member_with_a_new_data_directory_runs_containers_beside_its_old_network() {
+    let docker = Docker::new();
+    let arguments = ["--name", &docker.node, "--docker", docker.socket()];
+    let mut cluster = Cluster::with(&Options {
+        arguments: &arguments,
+        ..Options::default()
+    });
+    cluster.coracle(&["snapshot", "save", "backup"]).ok();
+    cluster.kill();
+    std::fs::rename(cluster.data_dir(), cluster.path("lost")).expect("the data is moved");
+    cluster
+        .coracle(&["snapshot", "restore", "backup", "--data-dir", "data"])
+        .ok();
+
+    let listen = format!("{}:0", cluster.ip());
+    cluster.start(&[&arguments[..], &["--listen", &listen]].concat());
+    create(
+        &cluster,
+        &pod("web", "exec sleep 100000", &json!({}), &json!({})),
+    );
+    wait(&cluster, "web", "it runs", is_ready);
+}
+
+fn volumes_can_be_mounted_inside_a_config_map_and_at_a_relative_path() {
+    let docker = Docker::new();
+    let cluster = Cluster::with(&Options {
+        arguments: &["--name", &docker.node, "--docker", docker.socket()],
+        ..Options::default()
+    });
+    cluster.create("configmap/settings", json!({"data": {"color": "red"}}));
+    cluster.create("secret/keys", json!({"stringData": {"key": "open"}}));
+    let spec = json!({"volumes": [
+        {"name": "settings", "configMap": {"name": "settings"}},
+        {"name": "keys", "secret": {"secretName": "keys"}},
+        {"name": "scratch", "emptyDir": {}},
+    ]});
+    let container = json!({"volumeMounts": [
+        {"name": "settings", "mountPath": "app"},
+        {"name": "keys", "mountPath": "/app/keys"},
+        {"name": "keys", "mountPath": "/app/one/key", "subPath": "key"},
+        {"name": "scratch", "mountPath": "/app/cache"},
+        // The token is mounted below this.
+        {"name": "keys", "mountPath": "/var/run/secrets"},
+    ]});
+    let script = "cd /app; echo new >cache/file; while sleep 0.2; do cat color keys/key one/key cache/file; done";
+    create(&cluster, &pod("web", script, &spec, &container));
+    logs(&cluster, "web", |log| log.contains("redopenopennew"));
+    cluster.patch("configmap/settings", json!({"data": {"color": "blue"}}));
+    logs(&cluster, "web", |log| log.contains("blueopenopennew"));
 }

@@ -19,6 +19,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 pub(crate) mod image;
+mod nested;
 pub(crate) mod pins;
 pub(crate) mod protected;
 pub(crate) mod replicated;
@@ -251,6 +252,12 @@ impl PodDir {
         }
         if !is_mounted(&spec.termination_message_path) {
             mounted.push(own(message, &spec.termination_message_path, false));
+        }
+        for mount in spec.mounts.iter().filter(|mount| mount.sub_path.is_none()) {
+            if let Some(Backing::Projected(directory)) = backing_of(&mount.volume) {
+                nested::create_mount_points(&directory, &mount.path, &mounted)
+                    .map_err(|error| ContainerError::of_mount(mount, error.to_string()))?;
+            }
         }
         Ok(mounted)
     }
@@ -551,7 +558,9 @@ fn show(directory: &Path, names: &BTreeSet<&str>) -> Result<(), VolumeError> {
     for name in names {
         let link = directory.join(name);
         let target = Path::new(DATA).join(name);
-        if fs::read_link(&link).ok().as_deref() != Some(&target) {
+        // Anything but a link is a mount point, and the mount hides this file anyway.
+        let is_mount_point = link.exists() && !link.is_symlink();
+        if !is_mount_point && fs::read_link(&link).ok().as_deref() != Some(&target) {
             let _ = fs::remove_file(&link);
             symlink(&target, &link).map_err(at("create", &link))?;
         }
@@ -562,7 +571,7 @@ fn show(directory: &Path, names: &BTreeSet<&str>) -> Result<(), VolumeError> {
     {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if !name.starts_with("..") && !names.contains(&*name) {
+        if !name.starts_with("..") && !names.contains(&*name) && entry.path().is_symlink() {
             fs::remove_file(entry.path()).map_err(at("remove", &entry.path()))?;
         }
     }

@@ -392,7 +392,7 @@ fn mount(mounted: Mounted) -> Mount {
         } => Mount {
             typ: Some(MountType::BIND),
             source: Some(host.to_string_lossy().into_owned()),
-            target: Some(path),
+            target: Some(absolute(path)),
             read_only: Some(read_only),
             bind_options: Some(MountBindOptions {
                 propagation: match propagation {
@@ -408,7 +408,7 @@ fn mount(mounted: Mounted) -> Mount {
         },
         Mounted::Empty { path } => Mount {
             typ: Some(MountType::TMPFS),
-            target: Some(path),
+            target: Some(absolute(path)),
             read_only: Some(true),
             ..Mount::default()
         },
@@ -420,7 +420,7 @@ fn mount(mounted: Mounted) -> Mount {
         } => Mount {
             typ: Some(MountType::VOLUME),
             source: Some(name),
-            target: Some(path),
+            target: Some(absolute(path)),
             read_only: Some(read_only),
             // Without `no_copy` the Engine fills an empty volume with the image's files at that
             // path.
@@ -431,6 +431,15 @@ fn mount(mounted: Mounted) -> Mount {
             }),
             ..Mount::default()
         },
+    }
+}
+
+/// Like the kubelet, takes a relative `mountPath` from the root. The Engine would refuse it.
+fn absolute(path: String) -> String {
+    if path.starts_with('/') {
+        path
+    } else {
+        format!("/{path}")
     }
 }
 
