@@ -4,10 +4,11 @@
 use std::process::Command;
 
 use super::without_root::unprivileged;
-use crate::harness::{Cluster, CommandOutput, Docker, Engine, Hosts, eventually, program};
+use crate::harness::{Cluster, CommandOutput, Docker, Engine, Hosts, eventually, finish, program};
 use crate::tests;
 
 tests! {
+    a_policy_applies_between_containers_or_its_pod_does_not_start: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv")],
     a_connection_between_containers_follows_the_dialer_and_outlives_the_member: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft")],
     without_root_the_kernel_carries_what_it_can_and_the_member_the_rest: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv")],
 }
@@ -192,4 +193,55 @@ fn without_root_the_kernel_carries_what_it_can_and_the_member_the_rest() {
 
     machine.on_host("iptables -I FORWARD -j DROP");
     assert_eq!(machine.call(7).ok(), "hello\n");
+}
+
+fn a_policy_applies_between_containers_or_its_pod_does_not_start() {
+    let mut machine = Machine::with_application(unprivileged);
+    // Since version 27.3, Docker leaves this off.
+    machine.on_host("echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
+    let server = machine.kubectl(&["get", "pod/server", "-o", "jsonpath={.status.podIP}"]);
+    let direct = format!("echo hello | busybox nc -w 20 {server} 7000");
+    assert_eq!(machine.inside("client", &direct).ok(), "hello\n");
+    machine.apply(ONLY_FRIENDS);
+    eventually("a direct connection is refused", || {
+        let ran = machine.inside("client", &direct);
+        let is_refused = ran.stderr.contains("Connection refused");
+        is_refused.then_some(()).ok_or(ran)
+    });
+    machine.kubectl(&["label", "pod/client", "role=friend"]);
+    machine.until_served();
+
+    machine.kubectl(&["delete", "pod", "--all"]);
+    machine.cluster.signal("INT");
+    machine.program = without_br_netfilter;
+    machine.start();
+    machine.apply(APPLICATION);
+    machine.kubectl(&[
+        "wait",
+        "pod/client",
+        "--for=condition=Ready",
+        "--timeout=80s",
+    ]);
+    eventually("why gives the command", || {
+        let why = machine.cluster.coracle_command(&["why", "pod/server"]);
+        let ran = finish(machine.hosts.on(0, &why));
+        let has_remedy = ran.stdout.contains("sudo modprobe br_netfilter");
+        has_remedy.then_some(()).ok_or(ran)
+    });
+    assert_eq!(
+        machine.docker.containers("coracle.dev/container=server"),
+        [""; 0]
+    );
+}
+
+/// Hides the module's settings from a member, and gives it a `modprobe` that loads nothing.
+fn without_br_netfilter(cluster: &Cluster) -> Command {
+    let member = program(cluster.directory());
+    // `ip netns exec` has given the script a mount namespace of its own.
+    let script = "mount -t tmpfs none /proc/sys/net/bridge; mkdir -p \"$HOME/bin\"; ln -sf /bin/false \"$HOME/bin/modprobe\"; \
+        PATH=$HOME/bin:$PATH exec \"$0\" \"$@\"";
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).arg(member.get_program());
+    command.env("HOME", cluster.directory());
+    command
 }

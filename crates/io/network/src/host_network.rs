@@ -35,6 +35,7 @@ use crate::dialer::{Protocol, Service};
 use crate::reserved::ReservedPorts;
 use crate::{DataPlane, Range};
 
+mod bridge_filter;
 mod check;
 mod forwarding;
 mod host_ports;
@@ -50,6 +51,7 @@ mod source;
 mod tools;
 mod tracking;
 
+pub use bridge_filter::Unfiltered;
 pub use check::{CheckError, ContainerCheck};
 use host_ports::ClosedPorts;
 use policy_rules::Unenforced;
@@ -156,13 +158,11 @@ impl HostNetwork {
             let Some(condition) = conditions.borrow().clone() else {
                 continue;
             };
-            let cause = if condition.holds {
-                policy_rules::blind()
+            if condition.holds {
+                self.filter_bridges().await;
             } else {
-                Some(condition.message.clone())
-            };
-            if let Some(cause) = cause {
-                self.unenforced.report(&self.plane.view(), &cause).await;
+                let view = self.plane.view();
+                self.unenforced.report(&view, &condition.message).await;
             }
             self.write_condition(condition).await;
         };
@@ -254,10 +254,8 @@ impl HostNetwork {
             };
             self.follow(&view).map_err(failed)?;
             let mut plan = plan(&self.plane, &view, ports, &self.known);
-            if let Some(reason) = policy_rules::blind() {
-                self.unenforced.report(&view, &reason).await;
-            }
             drop(view);
+            self.filter_bridges().await;
             let routes = tools::routes().await.map_err(failed)?;
             let foreign = tools::foreign_routes(&routes, &plan.cluster, &plan.bridges);
             plan.neighbors = foreign.iter().map(|route| route.to).collect();
@@ -349,11 +347,25 @@ impl HostNetwork {
         }
     }
 
+    /// Makes policies apply between the containers that are already running, or reports why not.
+    async fn filter_bridges(&mut self) {
+        if bridge_filter::is_on_for_all() {
+            return;
+        }
+        let view = self.plane.view();
+        let bridges = bridges(&view, &self.plane.node);
+        if !policy_rules::of(&view, &bridges).is_empty()
+            && let Err(error) = bridge_filter::ensure(&self.privileged, &bridges).await
+        {
+            self.unenforced.report(&view, &error.to_string()).await;
+        }
+    }
+
     /// Keeps a socket for each UDP Service port and for the DNS server. With those sockets, there
     /// is no need to ask the kernel for a datagram's original destination.
     ///
     /// All other datagrams go to one socket. A transparent proxy would keep their destination, but
-    /// the kernel loses that state under `br_netfilter`, which Docker loads. It keeps NAT state.
+    /// the kernel loses that state under `br_netfilter`, which policies need. It keeps NAT state.
     fn follow(&mut self, view: &View) -> io::Result<()> {
         let desired = datagrams(&self.plane, view);
         self.known.retain(|at, _| desired.contains(at));

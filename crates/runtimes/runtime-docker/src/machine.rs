@@ -82,7 +82,7 @@ impl UtilityContainer<'_> {
             }
             created => created,
         };
-        created.map_err(DockerError::from)
+        Ok(created?.id)
     }
 
     /// Builds Docker's create request, which mounts these paths of the host.

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coracle_runtime::{ByteStream, RuntimeError};
+use coracle_runtime::{ByteStream, RuntimeError, Sandbox};
 use coracle_volume::Volumes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -29,6 +29,9 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
 pub trait NetworkCheck: std::fmt::Debug + Send + Sync {
     /// Returns the arguments that make this binary a helper, if it can be one.
     fn helper_arguments(&self) -> Option<&[String]>;
+
+    /// Makes sure that the policies of a new pod apply on the bridge. The pod starts only then.
+    fn protect<'a>(&'a self, pod: &'a Sandbox) -> BoxFuture<'a, Result<(), RuntimeError>>;
 
     /// Repeats the check with the helper at `address`, and ends when that exits.
     fn verdicts(

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::ContainerCreateBody;
+use bollard::models::ContainerCreateResponse;
 use bollard::query_parameters::{
     CreateContainerOptions, InspectContainerOptions, KillContainerOptions, ListContainersOptions,
     ListVolumesOptions, RemoveVolumeOptions, StartContainerOptions,
@@ -184,7 +185,7 @@ impl PodWorker {
         };
         drop(permit);
         // The node's first sandbox starts while the check runs, so that it waits less.
-        if needs_check && let Err(error) = watch::check::passed(&self.shared, &self.uid).await {
+        if needs_check && let Err(error) = watch::check::passed(&self.shared, sandbox).await {
             watch::remove(&docker, &id).await;
             return Err(error);
         }
@@ -694,10 +695,18 @@ impl PodWorker {
             }
             created => created,
         };
-        let docker_id = created.map_err(|error| {
+        let created = created.map_err(|error| {
             self.shared.mark_unverified(Some(&self.uid));
             create_error(describe(&error))
         })?;
+        // The Engine discards a limit that the kernel cannot enforce, and says so only here.
+        for warning in &created.warnings {
+            self.shared.emit(RuntimeEvent::SettingIgnored {
+                id: spec.id.clone(),
+                message: format!("Docker Engine warns: {warning}"),
+            });
+        }
+        let docker_id = created.id;
         let stop_signal = spec.stop_signal.clone().unwrap_or_default();
         let mut tracked = Tracked::new(docker_id.clone(), State::Created, stop_signal);
         // When a claim moves, no old pod serves its clients meanwhile. Other containers take a
@@ -845,20 +854,20 @@ pub(crate) async fn create_from_sandbox_image(
         images::load_sandbox(docker).await?;
         created = create_container(docker, name, body).await;
     }
-    created.map_err(DockerError::from)
+    Ok(created?.id)
 }
 
-/// Creates a container and returns its Docker ID.
+/// Creates a container, and returns its Docker ID with the warnings of the Engine.
 pub(crate) async fn create_container(
     docker: &Docker,
     name: &str,
     body: ContainerCreateBody,
-) -> Result<String, Error> {
+) -> Result<ContainerCreateResponse, Error> {
     let options = CreateContainerOptions {
         name: Some(name.to_owned()),
         platform: String::new(),
     };
-    Ok(docker.create_container(Some(options), body).await?.id)
+    docker.create_container(Some(options), body).await
 }
 
 /// Runs file I/O on the blocking thread pool.

@@ -5,13 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_api::ObjectKey;
-use coracle_api::resources::NODES;
+use coracle_api::resources::{NODES, PODS};
 use coracle_credentials::identity::Identity;
+use coracle_member_handle::replica::Replica;
 use coracle_member_handle::{Error, ErrorKind};
+use coracle_network::Range;
 use coracle_network::host_network::{ContainerCheck, Helpers, SourceNat, Starting};
 use coracle_node::{NodeConfig, RuntimeFeature, RuntimeInfo};
 use coracle_node_driver::node::{Part, Runtimes, SharedState};
-use coracle_runtime::{ByteStream, Runtime, RuntimeError, RuntimeKind};
+use coracle_runtime::{ByteStream, Runtime, RuntimeError, RuntimeKind, Sandbox};
 use coracle_runtime_docker::{
     Connector, DockerOptions, DockerRuntime, HelperOptions, NetworkCheck, check_fuse, start_helper,
 };
@@ -64,11 +66,22 @@ impl Connector for NatConnector {
 struct HelperCheck {
     check: ContainerCheck,
     arguments: Option<Vec<String>>,
+    replica: Arc<Replica>,
+    bridge: Range,
 }
 
 impl NetworkCheck for HelperCheck {
     fn helper_arguments(&self) -> Option<&[String]> {
         self.arguments.as_deref()
+    }
+
+    fn protect<'a>(&'a self, pod: &'a Sandbox) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(async move {
+            let key = ObjectKey::new(PODS, &pod.namespace, &pod.name);
+            let view = self.replica.local_view();
+            let protected = self.check.protect(&view, &key, self.bridge).await;
+            protected.map_err(RuntimeError::new)
+        })
     }
 
     fn verdicts(
@@ -142,6 +155,11 @@ pub(super) fn beside_wasm(
                 dns: config.cluster_dns.first().copied(),
             },
             arguments: builder.process.settings.host_network_helper.clone(),
+            replica: Arc::clone(builder.api.replica()),
+            bridge: Range {
+                network: docker.pod_range.0,
+                prefix: docker.pod_range.1 + 1,
+            },
         }));
     }
     let docker = DockerRuntime::new(docker, part(RuntimeKind::Container)).map_err(|source| {

@@ -200,6 +200,8 @@ pub(super) async fn join(
     let other = Some(
         RuntimeBuilder {
             process,
+            #[cfg(feature = "docker")]
+            api,
             directory: directory.as_ref(),
             placement,
             memory,
@@ -398,6 +400,8 @@ fn protect(
 #[cfg(feature = "wasm")]
 pub(super) struct RuntimeBuilder<'a> {
     pub(super) process: &'a Process,
+    #[cfg(feature = "docker")]
+    pub(super) api: &'a coracle_server::api_server::ApiServer,
     /// The member's data directory.
     pub(super) directory: Option<&'a DataDirectory>,
     pub(super) placement: Placement,

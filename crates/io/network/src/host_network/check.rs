@@ -8,7 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::ObjectKey;
 use coracle_runtime::ByteStream;
+use coracle_store::View;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
@@ -16,9 +18,10 @@ use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::bridge_filter::{self, Unfiltered};
 use super::privileged::{Helper, HostCommand, Privileged};
 use super::{CHECK_INTERVAL, HELD_BY_ANOTHER, HELD_IN_PART};
-use crate::dns;
+use crate::{Range, dialer, dns};
 
 /// The time limits of the attempts that must all fail. They outlast the repair of lost rules.
 const ATTEMPT_SECONDS: [u64; 5] = [1, 2, 4, 8, 16];
@@ -103,6 +106,27 @@ pub struct ContainerCheck {
 }
 
 impl ContainerCheck {
+    /// Makes sure that the policies of a new pod, if it has any, apply on its node's bridge.
+    ///
+    /// # Errors
+    ///
+    /// Fails if they cannot. The pod must not start then.
+    pub async fn protect(
+        &self,
+        view: &View,
+        pod: &ObjectKey,
+        bridge: Range,
+    ) -> Result<(), Unfiltered> {
+        // A pod that the view lacks comes from a checkpoint, and may have policies.
+        let is_open = view
+            .object(pod)
+            .is_some_and(|pod| dialer::about(view, pod).next().is_none());
+        if is_open {
+            return Ok(());
+        }
+        bridge_filter::ensure(&self.privileged, &[bridge]).await
+    }
+
     /// Repeats the check with the helper in the container at `address`, until that helper exits.
     /// Without one, the verdicts only say whether the rules are in place.
     pub fn verdicts(

@@ -23,8 +23,6 @@ use crate::{DataPlane, Range};
 const ADDRESSES_MAX: usize = 4_096;
 /// The component that reports the Events.
 const COMPONENT: &str = "network-policy";
-/// The sysctl that makes bridged packets pass through the host's netfilter rules.
-const BRIDGED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /// The rules for a local container pod that policies select.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,14 +151,6 @@ fn lines(opening: &Opening, side: &str, text: &mut String) {
             let _ = writeln!(text, "    {peer}{protocol} dport {first}-{last} return");
         }
     }
-}
-
-/// Returns a message if the host's rules cannot see packets between containers on one bridge.
-pub(super) fn blind() -> Option<String> {
-    let shown = std::fs::read_to_string(BRIDGED).is_ok_and(|text| text.trim() == "1");
-    (!shown).then(|| {
-        format!("the kernel shows the host's rules no packets within a bridge ({BRIDGED} is not 1)")
-    })
 }
 
 /// Reports Events on NetworkPolicies that this node cannot enforce.

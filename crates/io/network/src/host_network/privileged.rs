@@ -70,6 +70,10 @@ pub(super) enum HostCommand {
     AddRoute(Range),
     /// Remove the route of a range.
     RemoveRoute(Range),
+    /// Load the kernel's module `br_netfilter`.
+    LoadBridgeFilter,
+    /// Pass the packets within the bridge of this range through the host's rules.
+    FilterBridge(Range),
     /// Look up the original destination of a redirected datagram.
     OriginalDestination {
         client: SocketAddrV4,
@@ -112,6 +116,8 @@ impl Executor {
             HostCommand::Remove => tools::remove().await.map(nothing),
             HostCommand::AddRoute(range) => tools::add_route(range).await.map(nothing),
             HostCommand::RemoveRoute(range) => tools::remove_route(range).await.map(nothing),
+            HostCommand::LoadBridgeFilter => tools::load_bridge_filter().await.map(nothing),
+            HostCommand::FilterBridge(range) => tools::filter_bridge(range).await.map(nothing),
             HostCommand::OriginalDestination {
                 client,
                 redirected_to,
@@ -545,6 +551,8 @@ impl Changes {
             HostCommand::AddRoute(range) => _ = self.routes.insert(*range),
             HostCommand::RemoveRoute(range) => _ = self.routes.remove(range),
             HostCommand::List
+            | HostCommand::LoadBridgeFilter
+            | HostCommand::FilterBridge(_)
             | HostCommand::OriginalDestination { .. }
             | HostCommand::Translate { .. }
             | HostCommand::Bind { .. }

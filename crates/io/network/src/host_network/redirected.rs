@@ -23,8 +23,8 @@ use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::bridge_filter;
 use super::forwarding::Question;
-use super::policy_rules;
 use super::privileged::{self, HostCommand, Privileged};
 use super::queue::{Route, Syn, Verdict};
 use crate::copy::copy_bidirectional;
@@ -171,7 +171,7 @@ fn ends(syn: Syn) -> Ends {
 fn route_to(neighbor: Neighbor) -> Route {
     // The kernel must see the replies to translate them back. If it does not see the packets within
     // a bridge, they have to be addressed to the host.
-    let is_blind = policy_rules::blind().is_some();
+    let is_blind = !bridge_filter::is_on_for_all();
     Route {
         endpoint: neighbor.address,
         source: is_blind.then_some(neighbor.gateway),

@@ -191,6 +191,33 @@ async fn change_route(change: &str, range: Range, more: &[&str]) -> io::Result<(
         .map(drop)
 }
 
+/// Loads the module that passes bridged packets through the host's rules.
+pub(super) async fn load_bridge_filter() -> io::Result<()> {
+    run("modprobe", &["br_netfilter"], None).await.map(drop)
+}
+
+/// Turns that module on for the bridge of a node. Unlike the sysctl, this leaves the bridges of
+/// other programs alone, and works in a helper, whose `/proc/sys` is read-only.
+pub(super) async fn filter_bridge(bridge: Range) -> io::Result<()> {
+    let routes = routes().await?;
+    let to_bridge = routes.iter().find(|route| to(route) == Some(bridge));
+    // A bridge that does not exist has no containers, and the start of the first one repeats this.
+    let Some(device) = to_bridge.and_then(|route| route["dev"].as_str()) else {
+        return Ok(());
+    };
+    let option = [
+        "link",
+        "set",
+        "dev",
+        device,
+        "type",
+        "bridge",
+        "nf_call_iptables",
+        "1",
+    ];
+    run("ip", &option, None).await.map(drop)
+}
+
 /// Returns the host's IPv4 routes.
 pub(super) async fn routes() -> io::Result<Vec<Value>> {
     let text = run(

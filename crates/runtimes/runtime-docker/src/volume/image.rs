@@ -75,7 +75,7 @@ pub(crate) async fn create(
     };
     let name = format!("coracle_IMAGE_{pod}_{volume}");
     watch::remove(&docker, &name).await;
-    let id = pod::create_container(&docker, &name, body).await?;
+    let id = pod::create_container(&docker, &name, body).await?.id;
     let archive = export(&docker, &id, &parent).await;
     watch::remove(&docker, &id).await;
     let _thread = shared.file_threads.lasting_slot(owner).await;

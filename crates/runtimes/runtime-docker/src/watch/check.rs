@@ -7,9 +7,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bollard::Docker;
-use coracle_api::Uid;
 use coracle_api::phrases::CONTAINERS_FAIL;
-use coracle_runtime::{ByteStream, ContainerSpec, RuntimeError, RuntimeEvent, RuntimeKind};
+use coracle_runtime::{
+    ByteStream, ContainerSpec, RuntimeError, RuntimeEvent, RuntimeKind, Sandbox,
+};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -56,14 +57,22 @@ impl Check {
     }
 }
 
-/// Waits for the verdict on behalf of a new pod.
-pub(crate) async fn passed(shared: &Shared, pod: &Uid) -> Result<(), DockerError> {
+/// Waits for the verdict on behalf of a new pod, and until its policies can apply.
+pub(crate) async fn passed(shared: &Shared, sandbox: &Sandbox) -> Result<(), DockerError> {
     let mut verdict = shared.check.verdict.subscribe();
     let decided = async { drop(verdict.wait_for(Option::is_some).await) };
     let waiting = tokio::time::timeout(VERDICT_WAIT, decided);
-    let waited = shared.while_wanted(pod, waiting).await?;
+    let waited = shared.while_wanted(&sandbox.pod, waiting).await?;
     waited.map_err(|_| DockerError::CheckPending)?;
-    shared.check.ensure_not_failed()
+    shared.check.ensure_not_failed()?;
+    match &shared.options.check {
+        // Policies do not apply to a pod in the host's network.
+        Some(check) if !sandbox.namespaces.host_network => check
+            .protect(sandbox)
+            .await
+            .map_err(DockerError::CheckFailed),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a new container that declares ports, if a node without the check cannot reach it. Any
