@@ -18,7 +18,7 @@ use coracle_base::{Instant, Now, Rng};
 use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeEvent, Usage};
 
 use crate::context::{Context, Purpose, Shared};
-use crate::eviction::image_gc::{ImageCollector, Listing};
+use crate::eviction::image_gc::{ImageCollector, Listing, with_room_for_a_pull};
 use crate::node_status::{self, NodeReport};
 use crate::objects::Objects;
 use crate::{
@@ -48,6 +48,8 @@ pub struct NodeAgent {
     pods: Pods,
     node: NodeReport,
     images: ImageCollector,
+    /// It needs no timer, because each runtime answers the requests of `images`.
+    container_images: ImageCollector,
     eviction: Eviction,
     usage: BTreeMap<String, Usage>,
     begun: bool,
@@ -103,6 +105,7 @@ impl NodeAgent {
             pods: Pods::new(checkpoint.pods),
             node: NodeReport::default(),
             images: ImageCollector::new(),
+            container_images: ImageCollector::new(),
             eviction: Eviction::default(),
             usage: BTreeMap::new(),
             begun: false,
@@ -307,8 +310,25 @@ impl NodeAgent {
                     node_status::warn(&mut context, reasons::FREE_DISK_SPACE_FAILED, message);
                 }
             }
+            Input::Runtime(RuntimeEvent::ContainerImages { disk, images }) => {
+                let eviction = &context.shared.config.eviction;
+                let threshold = eviction.of(Signal::NodeDisk, disk.capacity);
+                let listing = Listing {
+                    disk,
+                    threshold: with_room_for_a_pull(threshold, &images),
+                    images: &images,
+                    in_use: &self.pods.images(),
+                    is_starting: true,
+                };
+                // A shortfall is not worth a warning, because most of that disk is not the node's.
+                let (commands, _) = self.container_images.listed(now.mono, &listing);
+                for command in commands {
+                    context.command(command);
+                }
+            }
             Input::Runtime(RuntimeEvent::ImageRemoved { id, result }) => {
                 self.images.removed(&id);
+                self.container_images.removed(&id);
                 if let Err(error) = result {
                     let message = format!("Failed to remove image {id:?}: {}", error.message());
                     node_status::warn(&mut context, reasons::IMAGE_GC_FAILED, message);

@@ -362,6 +362,12 @@ pub enum RuntimeEvent {
         disk: DiskUsage,
         images: Vec<StoredImage>,
     },
+    /// The same for the container images that the node has pulled, which may be on another disk.
+    /// It also follows each pull of one.
+    ContainerImages {
+        disk: DiskUsage,
+        images: Vec<StoredImage>,
+    },
     /// The result of removing an image.
     ImageRemoved {
         /// The ID from the command.

@@ -120,6 +120,8 @@ pub enum DockerError {
     AmbiguousArchive { name: String },
     #[error("the archive has more than {limit} images")]
     TooManyImages { limit: usize },
+    #[error("Docker cannot unpack the archive: {reply}")]
+    NotUnpacked { reply: String },
     #[error("Docker found no image in the archive")]
     EmptyArchive,
     #[error("image {name:?} was loaded, and removed at once")]

@@ -1,5 +1,6 @@
 //! Images in Docker's own store: lookup, pulling, and loading the sandbox image.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bollard::Docker;
@@ -25,6 +26,7 @@ mod fetched;
 mod load;
 mod origin;
 pub(crate) mod pins;
+pub(crate) mod removal;
 
 pub(crate) use fetched::Fetched;
 pub(crate) use load::load;
@@ -126,6 +128,7 @@ pub(crate) async fn pull(
     let pull = known
         .begin(image, public_id, &logins)
         .map_err(|error| ImageError::Pull(error.to_string()))?;
+    let before = ids(docker).await;
     let began = Instant::now();
     let mut fetched = Ok(());
     let mut last_login = None;
@@ -167,6 +170,9 @@ pub(crate) async fn pull(
         .map_err(|error| failed(&error))?;
     if let Some(id) = &found.id {
         known.finish(&pull, id, ImageAccess::of_pull(last_login, &logins));
+        if let Ok(before) = &before {
+            known.own(&pull, id, before);
+        }
     }
     let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     Ok(info(image, &found, Some(took)))
@@ -175,18 +181,20 @@ pub(crate) async fn pull(
 /// Once the records are full, drops those of the images that have been removed from the Engine.
 async fn forget_removed(docker: &Docker, known: &Fetched) -> Result<(), Error> {
     // The IDs are read first, so that an image that arrives during the listing is not among them.
-    let Some(mut removed) = known.ids_if_full() else {
-        return Ok(());
-    };
+    if let Some(recorded) = known.ids_if_full() {
+        known.forget(&(&recorded - &ids(docker).await?));
+    }
+    Ok(())
+}
+
+/// Returns the IDs of all of the Engine's images.
+async fn ids(docker: &Docker) -> Result<BTreeSet<String>, Error> {
     let options = ListImagesOptions {
         all: true,
         ..ListImagesOptions::default()
     };
-    for image in docker.list_images(Some(options)).await? {
-        removed.remove(&image.id);
-    }
-    known.forget(&removed);
-    Ok(())
+    let images = docker.list_images(Some(options)).await?;
+    Ok(images.into_iter().map(|image| image.id).collect())
 }
 
 async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<(), DockerError> {
@@ -342,7 +350,8 @@ pub(crate) async fn load_sandbox(docker: &Docker) -> Result<(), DockerError> {
         None
     ));
     while let Some(step) = loading.next().await {
-        step.map_err(|error| DockerError::SandboxImage(Box::new(error)))?;
+        let step = step.map_err(|error| DockerError::SandboxImage(Box::new(error)))?;
+        load::check_unpacked(step.stream.as_deref().unwrap_or_default())?;
     }
     Ok(())
 }

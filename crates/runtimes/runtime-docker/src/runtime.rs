@@ -208,7 +208,11 @@ impl DockerRuntime {
         name: &'a str,
         archive: BoxStream<'static, std::io::Result<Bytes>>,
     ) -> BoxFuture<'a, Result<DockerImage, DockerError>> {
-        Box::pin(async move { images::load(&self.shared.engine.client()?, name, archive).await })
+        Box::pin(async move {
+            let image = images::load(&self.shared.engine.client()?, name, archive).await?;
+            self.shared.fetched.disown(&image.id);
+            Ok(image)
+        })
     }
 
     /// Waits for the first attempt to connect, and returns whether it has ended in time. An
@@ -403,6 +407,26 @@ async fn work(
             pods.remove(&uid);
             return;
         }
+    }
+}
+
+/// Reports the images that the node has pulled, if it can measure their disk. It cannot if the
+/// Engine runs in a virtual machine.
+async fn report_images(shared: Arc<Shared>) {
+    let (Ok(docker), Some(root)) = (shared.engine.client(), shared.engine.root.get().cloned())
+    else {
+        return;
+    };
+    let images = match images::removal::list(&docker, &shared.options, &shared.fetched).await {
+        Ok(images) => images,
+        Err(error) => return tracing::warn!(%error, "cannot list the pulled container images"),
+    };
+    if let Ok(Ok(space)) = spawn_on_thread(move || coracle_os::disk::space(&root)).await {
+        let disk = DiskUsage {
+            capacity: space.bytes.capacity,
+            available: space.bytes.available,
+        };
+        shared.emit(RuntimeEvent::ContainerImages { disk, images });
     }
 }
 
@@ -674,27 +698,27 @@ impl Runtime for DockerRuntime {
                     let pulled = owner.run(pulling).await;
                     pulled.unwrap_or_else(|ended| Err(ImageError::Pull(ended.to_string())))
                 };
+                let was_present = result.as_ref().is_ok_and(|image| image.present);
                 shared.emit(RuntimeEvent::ImageReady {
                     pull,
                     image,
                     result,
                 });
+                // A few pulls can fill the disk between two of the agent's checks.
+                if !was_present {
+                    report_images(shared).await;
+                }
             }),
-            // Docker's store is shared with other users, so the node must not remove anything from
-            // it.
-            RuntimeCommand::ListImages => {
-                shared.emit(RuntimeEvent::Images {
-                    disk: DiskUsage::default(),
-                    images: Vec::new(),
-                });
-            }
+            RuntimeCommand::ListImages => self.spawn(report_images(shared)),
             RuntimeCommand::RemoveCoreDumps => {}
-            RuntimeCommand::RemoveImage(id) => {
-                let result = Err(RuntimeError::new(format!(
-                    "image {id:?} is in Docker's store, which is not the node's own"
-                )));
+            RuntimeCommand::RemoveImage(id) => self.spawn(async move {
+                let removal = async {
+                    let docker = shared.engine.client()?;
+                    images::removal::remove(&docker, &shared.options, &shared.fetched, &id).await
+                };
+                let result = removal.await.map_err(RuntimeError::new);
                 shared.emit(RuntimeEvent::ImageRemoved { id, result });
-            }
+            }),
             // The WebAssembly runtime measures the claims of all pods, and every node with Docker
             // also has that runtime.
             RuntimeCommand::MeasureClaims { pod, .. } => {

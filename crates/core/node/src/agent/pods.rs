@@ -688,6 +688,7 @@ impl Pods {
             RuntimeEvent::ContainerRemoved { .. }
             | RuntimeEvent::Stats(_)
             | RuntimeEvent::Images { .. }
+            | RuntimeEvent::ContainerImages { .. }
             | RuntimeEvent::ImageRemoved { .. }
             | RuntimeEvent::ImageImports(_)
             | RuntimeEvent::Fuse(_)

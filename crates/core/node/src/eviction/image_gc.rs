@@ -19,9 +19,16 @@ const INTERVAL: Duration = Duration::from_mins(5);
 const BEGIN_PERCENT: u64 = 150;
 /// Removal stops at this percentage, which matches `imageGCLowThresholdPercent` of 80.
 const END_PERCENT: u64 = 200;
-/// The minimum age of an image before removal (`imageMinimumGCAge`). A younger one may have been
-/// pulled for a container that is about to be created.
+/// The minimum age before the removal of an image that no pod has used (`imageMinimumGCAge`). A
+/// younger one may have been pulled for a container that is about to be created.
 const AGE_MIN: Duration = Duration::from_mins(2);
+
+/// Raises a disk's threshold so that the next release of its largest image fits. A container image
+/// can take more than the usual margin, and needs its size again while it is unpacked.
+pub(crate) fn with_room_for_a_pull(threshold: u64, images: &[StoredImage]) -> u64 {
+    let largest = images.iter().map(|image| image.size).max().unwrap_or(0);
+    threshold.max(largest.saturating_mul(2))
+}
 
 /// The image garbage collector, which tracks when each image was first seen and last used.
 #[derive(Debug)]
@@ -132,9 +139,9 @@ impl ImageCollector {
             .iter()
             .filter(|image| !in_use.contains(&image.id) && !self.removing.contains(&image.id))
             .filter(|image| {
-                self.known
-                    .get(&image.id)
-                    .is_some_and(|known| known.first_seen + age_min <= now)
+                self.known.get(&image.id).is_some_and(|known| {
+                    known.last_used > Instant::ZERO || known.first_seen + age_min <= now
+                })
             })
             .collect();
         // Remove the least recently used images first, and the oldest among equals.
@@ -253,6 +260,15 @@ mod tests {
         assert_eq!(shortfall, None);
         let (commands, _) = collector.at(20, disk(900), &images(&["a", "b", "c"]), &names(&["a"]));
         assert_eq!(removals(&commands), ["c", "b"]);
+    }
+
+    #[test]
+    fn a_young_image_goes_once_its_pod_has_gone() {
+        let mut collector = ImageCollector::new();
+        let there = images(&["old", "new", "next"]);
+        collector.at(5, disk(100), &there, &names(&["old"]));
+        let (commands, _) = collector.at(6, disk(990), &there, &names(&["new"]));
+        assert_eq!(removals(&commands), ["old"]);
     }
 
     #[test]

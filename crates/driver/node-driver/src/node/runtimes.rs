@@ -19,7 +19,7 @@ use coracle_runtime::{
     DatabaseHost, Destination, FaultChange, FaultTarget, ImageError, KeyValueCall, KeyValueFuture,
     LogStream, Login, LoginsFuture, OpenPort, Opening, Paused, Pausing, PullId, PullPolicy,
     Resolving, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost,
-    RuntimeKind, Serving, SessionSpec, StreamSpec, Usage,
+    RuntimeKind, Serving, SessionSpec, StoredImage, StreamSpec, Usage,
 };
 use coracle_runtime_docker::DockerRuntime;
 use coracle_runtime_wasm::WasmRuntime;
@@ -40,6 +40,8 @@ pub struct SharedState {
     either: Mutex<BTreeMap<PullId, RuntimeCommand>>,
     /// The WebAssembly runtime's errors for the pulls that Docker now tries.
     refused: Mutex<BTreeMap<PullId, String>>,
+    /// The images that Docker has last offered for removal.
+    container_images: Mutex<Vec<StoredImage>>,
     /// The guests in Docker's sandboxes.
     guests: Arc<Guests>,
 }
@@ -52,6 +54,7 @@ impl SharedState {
             usage: Mutex::default(),
             either: Mutex::default(),
             refused: Mutex::default(),
+            container_images: Mutex::default(),
             guests: Arc::new(Guests::new(host)),
         }
     }
@@ -70,6 +73,11 @@ impl SharedState {
         self.refused.lock().insert(pull, reason);
         docker.command(command);
         true
+    }
+
+    fn is_container_image(&self, id: &str) -> bool {
+        let images = self.container_images.lock();
+        images.iter().any(|image| image.id == id)
     }
 
     /// Returns the runtime of a pod. An unknown pod goes to the WebAssembly runtime, where a lookup
@@ -107,6 +115,9 @@ impl RuntimeHost for Part {
                 );
             }
             RuntimeEvent::SandboxRemoved { pod } => _ = self.known.pods.lock().remove(pod),
+            RuntimeEvent::ContainerImages { images, .. } => {
+                self.known.container_images.lock().clone_from(images);
+            }
             // The agent expects one report per node, so merge in the other runtime's latest.
             RuntimeEvent::Stats(usage) => {
                 let mut all = self.known.usage.lock();
@@ -289,8 +300,8 @@ impl Runtime for Runtimes {
         let Some(command) = self.known.guests.take(command) else {
             return;
         };
-        let runtime = match &command {
-            RuntimeCommand::Stats => {
+        let runtime: &dyn Runtime = match &command {
+            RuntimeCommand::Stats | RuntimeCommand::ListImages => {
                 self.wasm.command(command.clone());
                 return self.docker.command(command);
             }
@@ -310,10 +321,8 @@ impl Runtime for Runtimes {
                     command.clone(),
                 );
             }
-            // Image garbage collection only covers the node's own store, because Docker's has other
-            // users.
-            RuntimeCommand::ListImages
-            | RuntimeCommand::RemoveImage(_)
+            RuntimeCommand::RemoveImage(id) if self.known.is_container_image(id) => &*self.docker,
+            RuntimeCommand::RemoveImage(_)
             | RuntimeCommand::RemoveCoreDumps
             | RuntimeCommand::MeasureClaims { .. } => &*self.wasm,
             RuntimeCommand::PullImage {

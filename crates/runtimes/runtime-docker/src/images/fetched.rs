@@ -3,7 +3,7 @@
 //! As with the kubelet's `NeverVerifyPreloadedImages`, any pod may use an image that the node has
 //! not pulled. The record of a private image must therefore exist for as long as the image does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::{fs, io};
@@ -39,6 +39,9 @@ struct Record {
     id: String,
     repository: String,
     access: ImageAccess,
+    /// The [`origin::reference`]s under which the node has pulled it. There are none if the Engine
+    /// had the image before, because then it is not the node's to remove.
+    own_names: BTreeSet<String>,
 }
 
 /// A pull with a pod's logins whose result is not recorded. The Engine has the image before the
@@ -184,9 +187,50 @@ impl Fetched {
                 id: id.to_owned(),
                 repository,
                 access,
+                own_names: BTreeSet::new(),
             });
         }
         self.save_result(&state);
+    }
+
+    /// Records that a finished pull has given this name to an image. `before` has the IDs of the
+    /// Engine's images when it began.
+    pub(super) fn own(&self, pull: &Pull, id: &str, before: &BTreeSet<String>) {
+        if before.contains(id) && !self.own_images().contains_key(id) {
+            return;
+        }
+        let repository = repository(&pull.reference).unwrap_or_default();
+        let mut state = self.state.lock();
+        let mut records = state.records.iter_mut();
+        if let Some(record) = records.find(|it| it.id == id && it.repository == repository)
+            && record.own_names.insert(pull.reference.clone())
+        {
+            self.save_result(&state);
+        }
+    }
+
+    /// Records that a user has imported an image, so that it is no longer the node's to remove.
+    pub(crate) fn disown(&self, id: &str) {
+        if self.own_images().contains_key(id) {
+            let mut state = self.state.lock();
+            let records = state.records.iter_mut().filter(|record| record.id == id);
+            records.for_each(|record| record.own_names.clear());
+            self.save_result(&state);
+        }
+    }
+
+    /// Returns the names under which the node has pulled each image that it brought to the Engine.
+    pub(super) fn own_images(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let mut images: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for record in &self.state.lock().records {
+            for name in &record.own_names {
+                images
+                    .entry(record.id.clone())
+                    .or_default()
+                    .insert(name.clone());
+            }
+        }
+        images
     }
 
     /// Returns the IDs of all recorded images if there is no room for another.
@@ -198,10 +242,9 @@ impl Fetched {
 
     /// Forgets images that the Engine no longer has.
     pub(super) fn forget(&self, ids: &BTreeSet<String>) {
-        self.state
-            .lock()
-            .records
-            .retain(|record| !ids.contains(&record.id));
+        let mut state = self.state.lock();
+        state.records.retain(|record| !ids.contains(&record.id));
+        self.save_result(&state);
     }
 
     fn save(&self, state: &State) -> io::Result<()> {
@@ -240,7 +283,7 @@ impl State {
 
     fn encode(&self) -> String {
         let records = self.records.iter().map(|record| {
-            json!({"id": record.id, "repository": record.repository, "access": record.access})
+            json!({"id": record.id, "repository": record.repository, "access": record.access, "ownNames": record.own_names})
         });
         let intents = self
             .intents
@@ -263,6 +306,9 @@ impl State {
                     id: serde_json::from_value(entry["id"].clone())?,
                     repository: serde_json::from_value(entry["repository"].clone())?,
                     access: serde_json::from_value(entry["access"].clone())?,
+                    // An earlier version has not recorded who had the image first.
+                    own_names: serde_json::from_value(entry["ownNames"].clone())
+                        .unwrap_or_default(),
                 });
             }
         }

@@ -107,7 +107,9 @@ pub(super) async fn unpack(
     let mut names = Vec::new();
     while let Some(step) = loading.next().await {
         let step = step?;
-        names.extend(loaded(step.stream.as_deref().unwrap_or_default()).map(str::to_owned));
+        let output = step.stream.as_deref().unwrap_or_default();
+        check_unpacked(output)?;
+        names.extend(loaded(output).map(str::to_owned));
         if names.len() > IMAGES_MAX {
             return Err(DockerError::TooManyImages { limit: IMAGES_MAX });
         }
@@ -116,6 +118,20 @@ pub(super) async fn unpack(
         return Err(DockerError::EmptyArchive);
     }
     Ok(names)
+}
+
+/// The containerd image store (seen in Docker 28.5) reports a layer that it cannot unpack as
+/// ordinary output, and nothing else tells that the image is unusable.
+pub(super) fn check_unpacked(output: &str) -> Result<(), DockerError> {
+    match output
+        .lines()
+        .find(|line| line.starts_with("Error unpacking image "))
+    {
+        Some(line) => Err(DockerError::NotUnpacked {
+            reply: line.to_owned(),
+        }),
+        None => Ok(()),
+    }
 }
 
 fn loaded(output: &str) -> impl Iterator<Item = &str> {
@@ -136,6 +152,26 @@ mod tests {
         assert_eq!(
             loaded(output).collect::<Vec<_>>(),
             ["web:latest", "sha256:cd"]
+        );
+    }
+
+    #[tokio::test]
+    async fn an_archive_that_is_loaded_but_not_unpacked_is_an_error() {
+        let output = r#"{"stream":"Loaded image: web:1\n"}
+{"stream":"Error unpacking image web:1: wrong diff id calculated on extraction\n"}
+"#;
+        let engine = crate::fake_engine::FakeEngine::new(move |request| {
+            let status = if request.starts_with("POST /images/load") {
+                200
+            } else {
+                404
+            };
+            (status, output.into())
+        });
+        let unpacked = unpack(&engine.client().await, futures_util::stream::empty()).await;
+        assert!(
+            matches!(unpacked, Err(DockerError::NotUnpacked { .. })),
+            "{unpacked:?}"
         );
     }
 }
