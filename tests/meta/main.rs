@@ -8,6 +8,7 @@ mod documents;
 mod help;
 mod layers;
 mod layout;
+mod limits;
 mod metadata;
 mod openapi;
 mod sources;
