@@ -2,8 +2,8 @@
 //!
 //! The standard library's sort is compiled again for each closure, and each `collect` into a B-tree
 //! contains such a sort. A whole B-tree is compiled for each pair of key and value types. Together,
-//! these once made up half of some crates' machine code. Hot paths still use the standard sort and
-//! `collect`, which run faster.
+//! these can make up half of a crate's machine code. Hot paths use the standard sort and `collect`,
+//! which run faster.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;

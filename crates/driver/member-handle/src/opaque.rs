@@ -5,7 +5,7 @@
 //! generates it again after each edit. The description ends at a trait object.
 //!
 //! So a public handle holds the member's parts as [`Opaque`], and the methods that most hosts
-//! call await their work as a `BoxFuture`. `scripts/build-times.sh profile` measures the effect.
+//! call await their work as a `BoxFuture`.
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! `task` and `watch` keep the operating system's threads and randomness from deciding the order of
 //! tokio's tasks, so that a run under virtual time can be replayed.
 //!
-//! The Windows code follows the Win32 reference for each function. `docs/reference/systems.md`
+//! The Windows code follows the Win32 reference for each function. `docs/operate/install.md`
 //! lists which parts have been run on which system.
 
 pub mod abort;

@@ -1,5 +1,5 @@
 //! The stand-in for kube-apiserver: an in-memory cluster configured by kube-apiserver's flags.
-//! `docs/reference/envtest.md` lists them.
+//! `docs/reference/testing.md` lists them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! The packets of multicast DNS (RFC 6762) for one host name with an IPv4 address.
 //!
 //! The name also gets an AAAA record, with the same address in its IPv4-mapped form. Avahi 0.8
-//! ignores the denial of that record, so a lookup of both families would wait for five seconds
-//! (`findings/avahi-ignores-nsec.sh`). A client that connects to such an address uses IPv4.
+//! ignores the denial of that record, so a lookup of both families would wait for five seconds.
+//! A client that connects to such an address uses IPv4.
 
 use std::net::Ipv4Addr;
 

@@ -275,8 +275,8 @@ fn projected_files_are_read_only_regardless_of_the_mount() {
     assert!(prepared.mounts.preopens[1].read_only);
 }
 
-/// Regression test: if a directory that was mounted on its own was replaced by a link, every later
-/// instance followed that link.
+/// If a directory that is mounted on its own is replaced by a link, no later instance may follow
+/// that link.
 #[cfg(unix)]
 #[test]
 fn a_mounted_directory_stays_the_same_whatever_a_guest_puts_in_its_place() {

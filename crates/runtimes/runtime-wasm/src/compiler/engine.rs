@@ -435,7 +435,7 @@ impl Settings {
             .async_stack_size(stack_bytes + HOST_STACK_BYTES)
             .async_stack_zeroing(true);
         // The default collector depends on the features that an embedder's build enables.
-        // `docs/reference/guests/README.md` explains this choice.
+        // `docs/reference/guests.md` explains this choice.
         config.collector(Collector::DeferredReferenceCounting);
         config
     }

@@ -155,8 +155,8 @@ fn a_pod_on_the_hosts_network_has_its_address_and_takes_none() {
     assert_eq!(h.status("two")["podIP"], "10.42.0.2");
 }
 
-/// Regression test: a probe that was due but could not run kept the agent busy forever, which
-/// starved all other inputs.
+/// A probe that is due but cannot run must not keep the agent busy, which would starve all other
+/// inputs.
 #[test]
 fn a_container_that_was_adopted_is_not_probed_before_its_sandbox_is_there() {
     let mut h = Harness::new();
