@@ -16,7 +16,7 @@ use coracle_api::phrases::NODE_MEMORY;
 use coracle_http::buffers::Buffers;
 use coracle_runtime::budget::Owner;
 use coracle_runtime::{Limits, MemoryLimitError, check_memory_limit};
-use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
+use wasmtime::GcHeapOutOfMemory;
 
 pub(crate) use self::compilations::{InsufficientMemory, Reservation};
 use self::crowd::Crowd;
@@ -29,11 +29,6 @@ use crate::cpu::meter::Meter;
 /// The maximum number of linear memories per instance. Each reserves 4 GiB of address space,
 /// however small it is.
 pub(crate) const MEMORIES_MAX: u32 = 32;
-/// The maximum number of tables per instance. They take as large a part of a pool as the most
-/// memories do.
-const TABLES_MAX: usize = 128;
-/// The size of a table element in bytes.
-const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
 /// The least that the HTTP requests of a container may hold, however low its memory limit is.
 const BUFFER_BYTES_MIN: u64 = 4 << 20;
 /// Stands for no limit, so that a limit fits into an atomic.
@@ -337,15 +332,12 @@ impl MemoryAccount {
     }
 }
 
-/// Tracks the memory of one instance, as its store's resource limiter. Dropping it releases the
-/// charge.
+/// Tracks the memory of one instance. Memories and tables never shrink, so the charge is released
+/// only when this is dropped.
 #[derive(Debug)]
 pub(crate) struct InstanceMemory {
     account: Arc<MemoryAccount>,
     held: u64,
-    /// The size of the last allowed growth, kept because wasmtime may report that it failed after
-    /// all.
-    last: u64,
     /// The limit of this instance alone, in bytes.
     limit: u64,
     /// The meter of the call that the instance is handling.
@@ -367,7 +359,6 @@ impl InstanceMemory {
         Self {
             account,
             held: 0,
-            last: 0,
             limit: UNLIMITED,
             meter: None,
             loan: None,
@@ -424,7 +415,6 @@ impl InstanceMemory {
     }
 
     fn grow(&mut self, bytes: usize) -> wasmtime::Result<bool> {
-        self.last = 0;
         let bytes = bytes as u64;
         self.desired = self.held.saturating_add(bytes);
         if self.desired > self.limit {
@@ -443,7 +433,6 @@ impl InstanceMemory {
             self.account.crowd.grow(bytes);
         }
         self.held += bytes;
-        self.last = bytes;
         self.report();
         Ok(true)
     }
@@ -454,7 +443,6 @@ impl InstanceMemory {
         let needs = self.held.saturating_add(desired as u64);
         match self.account.limit() {
             Some(limit) if current == 0 && needs > limit => {
-                self.last = 0;
                 Err(wasmtime::Error::new(MemoryExceeded::AtStart {
                     limit,
                     needs,
@@ -463,71 +451,19 @@ impl InstanceMemory {
             _ => self.grow(desired.saturating_sub(current)),
         }
     }
-
-    fn undo(&mut self) {
-        self.release(self.last);
-        self.last = 0;
-    }
-
-    /// Releases the bytes that were charged last. An instance borrows only after its other bytes.
-    fn release(&mut self, bytes: u64) {
-        let borrowed = self.loan.as_ref().map_or(0, |loan| {
-            let borrowed = loan.bytes().min(bytes);
-            loan.shrink(borrowed);
-            borrowed
-        });
-        self.account.shrink(bytes - borrowed);
-        if self.is_in_crowd {
-            self.account.crowd.shrink(bytes);
-        }
-        self.held -= bytes;
-    }
 }
 
 impl Drop for InstanceMemory {
     fn drop(&mut self) {
-        self.release(self.held);
-    }
-}
-
-impl ResourceLimiter for InstanceMemory {
-    fn memory_growing(
-        &mut self,
-        current: usize,
-        desired: usize,
-        _maximum: Option<usize>,
-    ) -> wasmtime::Result<bool> {
-        self.resize(current, desired)
-    }
-
-    fn memories(&self) -> usize {
-        MEMORIES_MAX as usize
-    }
-
-    fn tables(&self) -> usize {
-        TABLES_MAX
-    }
-
-    fn memory_grow_failed(&mut self, _error: wasmtime::Error) -> wasmtime::Result<()> {
-        self.undo();
-        Ok(())
-    }
-
-    fn table_growing(
-        &mut self,
-        current: usize,
-        desired: usize,
-        _maximum: Option<usize>,
-    ) -> wasmtime::Result<bool> {
-        self.resize(
-            current.saturating_mul(TABLE_ELEMENT_BYTES),
-            desired.saturating_mul(TABLE_ELEMENT_BYTES),
-        )
-    }
-
-    fn table_grow_failed(&mut self, _error: wasmtime::Error) -> wasmtime::Result<()> {
-        self.undo();
-        Ok(())
+        let borrowed = self.loan.as_ref().map_or(0, |loan| {
+            let borrowed = loan.bytes().min(self.held);
+            loan.shrink(borrowed);
+            borrowed
+        });
+        self.account.shrink(self.held - borrowed);
+        if self.is_in_crowd {
+            self.account.crowd.shrink(self.held);
+        }
     }
 }
 
@@ -551,8 +487,9 @@ mod tests {
         drop(first);
         assert_eq!(account.used(), 40);
         assert!(second.grow(60).unwrap());
-        second.undo();
-        assert_eq!(node.used.load(Ordering::Relaxed), 40);
+        assert_eq!(node.used.load(Ordering::Relaxed), 100);
+        drop(second);
+        assert_eq!(node.used.load(Ordering::Relaxed), 0);
     }
 
     #[test]

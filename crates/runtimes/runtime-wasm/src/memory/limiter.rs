@@ -1,15 +1,28 @@
 //! An instance's memory limiter. It makes a growing guest wait while a killed guest releases its
 //! memory, and a call while the node has none to spare or the container's other calls use it.
+//!
+//! A growth that cannot succeed is refused before it is charged, and no charge is ever refunded.
+//! wasmtime 48 also reports failures of growths that it has not announced, so such a report does not
+//! say which charge was in vain. If the machine itself refuses a growth, the instance therefore pays
+//! for it until it ends.
+
+#[cfg(test)]
+mod growths;
 
 use std::time::Duration;
 
 use crate::cpu::slices;
 use crate::memory::crowd::CrowdWait;
 use crate::memory::loan::Waiting;
-use crate::memory::{InstanceMemory, MemoryExceeded, NoMemoryForCall};
+use crate::memory::{InstanceMemory, MEMORIES_MAX, MemoryExceeded, NoMemoryForCall};
 
-use wasmtime::{ResourceLimiter as _, ResourceLimiterAsync};
+use wasmtime::ResourceLimiterAsync;
 
+/// The maximum number of tables per instance. They take as large a part of a pool as the most
+/// memories do.
+const TABLES_MAX: usize = 128;
+/// The size of a table element in bytes.
+const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
 /// The maximum time to wait. A killed guest exits within a time slice, unless it is blocked in a
 /// file call.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -90,41 +103,40 @@ impl ResourceLimiterAsync for Limiter {
         &mut self,
         current: usize,
         desired: usize,
-        most: Option<usize>,
+        maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        if self.memory_max.is_some_and(|max| desired as u64 > max) {
+        if maximum.is_some_and(|maximum| desired > maximum)
+            || self.memory_max.is_some_and(|max| desired as u64 > max)
+        {
             return Ok(false);
         }
         let growth = desired.saturating_sub(current) as u64;
         slices::leave_caller_if_large(self.instance.held().saturating_add(growth)).await;
-        let grow = |instance: &mut InstanceMemory| instance.memory_growing(current, desired, most);
+        let grow = |instance: &mut InstanceMemory| instance.resize(current, desired);
         grow_with_retry(&mut self.instance, grow).await
-    }
-
-    fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
-        self.instance.memory_grow_failed(error)
     }
 
     async fn table_growing(
         &mut self,
         current: usize,
         desired: usize,
-        most: Option<usize>,
+        maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        let grow = |instance: &mut InstanceMemory| instance.table_growing(current, desired, most);
+        if maximum.is_some_and(|maximum| desired > maximum) {
+            return Ok(false);
+        }
+        let current = current.saturating_mul(TABLE_ELEMENT_BYTES);
+        let desired = desired.saturating_mul(TABLE_ELEMENT_BYTES);
+        let grow = |instance: &mut InstanceMemory| instance.resize(current, desired);
         grow_with_retry(&mut self.instance, grow).await
     }
 
-    fn table_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
-        self.instance.table_grow_failed(error)
-    }
-
     fn memories(&self) -> usize {
-        self.instance.memories()
+        MEMORIES_MAX as usize
     }
 
     fn tables(&self) -> usize {
-        self.instance.tables()
+        TABLES_MAX
     }
 }
 
