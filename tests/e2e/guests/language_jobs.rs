@@ -239,12 +239,13 @@ fn a_program_in_python_is_a_pod() {
         "KeyError: 'WORD'",
         "KeyError: 'WORD'",
     );
-    check_python_still_loses_file_positions(&cluster);
+    check_python_keeps_file_positions(&cluster);
 }
 
-/// If a new componentize-py fails this check, update "File positions" in the guests' reference, and
-/// Python's page. It is no test of its own, because that would compile another interpreter.
-fn check_python_still_loses_file_positions(cluster: &User) {
+/// This is no test of its own, because that would compile another interpreter. If a new
+/// componentize-py can read a file that it appends to, update "File positions" in the guests'
+/// reference, and Python's page.
+fn check_python_keeps_file_positions(cluster: &User) {
     let env = json!([{"name": "POSITIONS", "value": "1"}]);
     let container = json!({"name": "main", "image": "test/python:v1", "env": env});
     let spec = json!({"restartPolicy": "Never", "containers": [container]});
@@ -261,12 +262,8 @@ fn check_python_still_loses_file_positions(cluster: &User) {
     });
     assert_eq!(
         cluster.logs("files"),
-        "1122cc 1122cc ''\ncache_spill=ON: damaged\ncache_spill=OFF: intact\n"
+        "11bb22 11bb22 ''\ncache_spill=ON: intact\ncache_spill=OFF: intact\n"
     );
-    let events = "/api/v1/events?fieldSelector=reason=MisplacedWrite";
-    cluster.wait("the node warns", events, |events| {
-        events["items"][0]["involvedObject"]["name"] == "files"
-    });
 }
 
 fn a_program_in_go_starts_in_a_writable_root() {

@@ -45,8 +45,6 @@ pub(crate) const INVALID_IMAGE_NAME: &str = "InvalidImageName";
 pub(crate) const KILLING: &str = "Killing";
 /// Specific to Coracle: a program listens where only its own pod can reach it.
 pub(crate) const LOOPBACK_ONLY: &str = "LoopbackOnly";
-/// Specific to Coracle: a guest's C library has written to the wrong place in a file.
-pub(crate) const MISPLACED_WRITE: &str = "MisplacedWrite";
 /// Specific to Coracle: a guest has imports that the node does not provide.
 pub(crate) const MISSING_IMPORTS: &str = "MissingImports";
 pub(crate) const POD_COMPLETED: &str = "PodCompleted";

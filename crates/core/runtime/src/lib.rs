@@ -447,13 +447,6 @@ pub enum RuntimeEvent {
         /// A message for an Event, with the counts and the last status.
         message: String,
     },
-    /// A guest's C library has written to the wrong place in a file. This is reported once for each
-    /// start of a container.
-    MisplacedWrite {
-        id: ContainerId,
-        /// A message for an Event, with the offsets and the remedy.
-        message: String,
-    },
     /// The result of creating a container.
     ContainerCreated {
         id: ContainerId,

@@ -637,11 +637,6 @@ impl Pods {
                     worker.warn(&id, reasons::SERVER_ERRORS, message, context);
                 });
             }
-            RuntimeEvent::MisplacedWrite { id, message } => {
-                self.with(&id.pod, |worker| {
-                    worker.warn(&id, reasons::MISPLACED_WRITE, message, context);
-                });
-            }
             RuntimeEvent::ContainerCreated { id, result } => {
                 self.with(&id.pod, |worker| worker.created(&id, result, context));
             }

@@ -191,6 +191,11 @@ impl FileReader {
     pub fn metadata(&self) -> io::Result<std::fs::Metadata> {
         self.file.metadata()
     }
+
+    /// Sets the offset of the next read.
+    pub fn move_to(&mut self, offset: u64) {
+        self.offset = offset;
+    }
 }
 
 impl io::Read for FileReader {

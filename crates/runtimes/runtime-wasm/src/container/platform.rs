@@ -69,8 +69,6 @@ pub(crate) struct Platform {
     has_hit_disk_limit: AtomicBool,
     /// Whether the failure of a replicated volume has already been logged.
     has_lost_volume: AtomicBool,
-    /// Whether a write to the wrong place has already been reported.
-    has_misplaced_write: AtomicBool,
     /// The permits for syncs of replicated volumes, created on first use.
     pub(crate) volume_syncs: OnceLock<Arc<Semaphore>>,
 }
@@ -108,7 +106,6 @@ impl Platform {
             listeners: parking_lot::Mutex::default(),
             has_hit_disk_limit: AtomicBool::new(false),
             has_lost_volume: AtomicBool::new(false),
-            has_misplaced_write: AtomicBool::new(false),
             volume_syncs: OnceLock::new(),
         })
     }
@@ -132,22 +129,6 @@ impl Platform {
         {
             self.log.line(&format!("coracle: {full}"));
         }
-    }
-
-    /// Reports the first write that went to `offset` in a file, instead of `expected`.
-    pub(crate) fn report_misplaced_write(&self, offset: u64, expected: u64) {
-        if self.has_misplaced_write.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let message = format!(
-            "The program wrote to a file at byte {offset} after reading up to byte {expected}, which may have \
-             damaged the file. On WASI 0.2, wasi-libc does not move the write position during a read. Read and \
-             write through separate handles, and use PRAGMA cache_spill=OFF with Python's sqlite3."
-        );
-        self.host.event(RuntimeEvent::MisplacedWrite {
-            id: self.container.clone(),
-            message,
-        });
     }
 
     /// Tells the agent if a new listener changes which ports listen only on loopback. A port is

@@ -31,7 +31,7 @@ use wasmtime_wasi::{FsPerms, WasiView as _, p2, p3};
 
 pub(crate) use self::changes::file_of;
 use self::changes::{Dated, GuestPath, Metered, NameChange, OpenRequest, Writer};
-use self::positions::SharedPosition;
+use self::positions::{Direction, SharedPosition};
 use self::streams::{Wasi2Stream, write_wasi3_stream};
 use crate::container::guest::Guest;
 use crate::container::platform::Platform;
@@ -451,8 +451,14 @@ fn writer(guest: &mut Guest, file: &Handle) -> wasmtime::Result<Writer> {
     Ok(metered.writer(descriptor)?)
 }
 
-fn shared_position(guest: &mut Guest, file: &Handle, offset: u64) -> Arc<SharedPosition> {
-    SharedPosition::for_stream(guest.positions.entry(file.rep()).or_default(), offset)
+fn shared_position(
+    guest: &mut Guest,
+    file: &Handle,
+    direction: Direction,
+    offset: u64,
+) -> Arc<SharedPosition> {
+    let latest = guest.positions.entry(file.rep()).or_default();
+    SharedPosition::for_stream(latest, direction, offset)
 }
 
 fn wasi2_stream(
@@ -462,7 +468,7 @@ fn wasi2_stream(
 ) -> wasmtime::Result<Resource<DynOutputStream>> {
     let cursor = writer(guest, file)?.cursor(position);
     let shared = match position {
-        Position::At(offset) => Some(shared_position(guest, file, offset)),
+        Position::At(offset) => Some(shared_position(guest, file, Direction::Write, offset)),
         Position::End => None,
     };
     let stream: DynOutputStream = Box::new(Wasi2Stream {

@@ -21,24 +21,28 @@ fn a_reader_at_the_end_of_a_file_sees_what_is_appended_later() {
     }
 }
 
-/// If a new toolchain fails this test, update "File positions" in the guests' reference, and Rust's
-/// page.
 #[needs_wasm_targets]
 #[test]
-fn wasi_libc_still_loses_the_position_on_wasi_2_and_the_node_warns_once() {
+fn reads_and_writes_through_one_handle_share_a_position() {
     let world = world();
-    let right = [
+    let steps = [
         ("alternate:/tmp/a", "11bb22"),
-        ("read-journal:/tmp/a", "11bb22"),
+        ("alternate-with-seek:/tmp/a", "11bb22"),
+        ("shuffle:/tmp/a", "ok"),
     ];
-    check(&world, "wasi1", "right", &[], &right);
-    let remedy = [("alternate-with-seek:/tmp/a", "11bb22")];
-    check(&world, "wasi2", "remedy", &[], &remedy);
-    let wrong = [
-        ("alternate:/tmp/a", "1122cc"),
-        ("alternate:/tmp/b", "1122cc"),
-        ("read-journal:/tmp/a", ""),
-    ];
-    check(&world, "wasi2", "wrong", &[], &wrong);
-    assert_eq!(world.host.misplaced_writes(), ["wasi2-wrong"]);
+    for program in ["wasi1", "wasi2"] {
+        check(&world, program, "alternates", &[], &steps);
+    }
+}
+
+/// The node cannot tell this from a read at the end of the file. If a new toolchain fails this test,
+/// update "File positions" in the guests' reference, and Rust's page.
+#[needs_wasm_targets]
+#[test]
+fn wasi_libc_still_reads_nothing_from_a_file_that_it_appends_to_on_wasi_2() {
+    let world = world();
+    for (program, read) in [("wasi1", "+"), ("wasi2", "")] {
+        let steps = [("append:/tmp/a", "ok"), ("read-journal:/tmp/a", read)];
+        check(&world, program, "journal", &[], &steps);
+    }
 }

@@ -245,16 +245,6 @@ impl Host {
         said.collect()
     }
 
-    /// The container of each report of a misplaced write.
-    pub(crate) fn misplaced_writes(&self) -> Vec<String> {
-        let recorded = self.recorded.lock().unwrap();
-        let told = recorded.events.iter().filter_map(|event| match event {
-            RuntimeEvent::MisplacedWrite { id, .. } => Some(id.container.clone()),
-            _ => None,
-        });
-        told.collect()
-    }
-
     /// The containers reported as listening.
     pub(crate) fn listening(&self) -> Vec<String> {
         let recorded = self.recorded.lock().unwrap();

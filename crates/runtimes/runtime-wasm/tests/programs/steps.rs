@@ -79,6 +79,38 @@ fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
             file.write_all(b"22")?;
             return fs::read_to_string(path);
         }
+        // Reads, writes and seeks at random, and compares each result with that in memory.
+        ["shuffle", path] => {
+            fs::write(path, "")?;
+            let mut file = fs::OpenOptions::new().read(true).write(true).open(path)?;
+            let mut model = io::Cursor::new(Vec::new());
+            let mut state = 1_u32;
+            for step in 0..2_000_u32 {
+                state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+                let number = u64::from(state >> 16);
+                let length = number as usize / 8 % 5;
+                match number % 8 {
+                    0 => {
+                        let to = io::SeekFrom::Start(number / 8 % (model.get_ref().len() as u64 + 1));
+                        file.seek(to)?;
+                        model.seek(to)?;
+                    }
+                    1 => assert_eq!(file.stream_position()?, model.position(), "step {step}"),
+                    2..=4 => {
+                        file.write_all(&step.to_le_bytes()[..length])?;
+                        model.write_all(&step.to_le_bytes()[..length])?;
+                    }
+                    _ => {
+                        let [mut read, mut expected] = [[0; 4]; 2];
+                        let count = file.read(&mut read[..length])?;
+                        assert_eq!(count, model.read(&mut expected[..length])?, "step {step}");
+                        assert_eq!(read, expected, "step {step}");
+                    }
+                }
+            }
+            assert!(fs::read(path)? == model.into_inner());
+            return Ok("ok".to_owned());
+        }
         ["read-journal", path] => {
             let mut file = fs::OpenOptions::new().read(true).append(true).open(path)?;
             let mut text = String::new();

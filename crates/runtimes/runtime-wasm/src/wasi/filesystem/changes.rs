@@ -165,8 +165,8 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    pub(super) fn position(&self) -> Position {
-        self.position
+    pub(super) fn move_to(&mut self, offset: u64) {
+        self.position = Position::At(offset);
     }
 }
 

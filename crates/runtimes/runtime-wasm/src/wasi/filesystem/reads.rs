@@ -23,7 +23,7 @@ use wasmtime_wasi::p2::{self, DynInputStream, InputStream, Pollable, StreamError
 use wasmtime_wasi::p3;
 
 use super::forwarded::for_guest;
-use super::positions::SharedPosition;
+use super::positions::{Direction, SharedPosition};
 use super::streams::result_of;
 use super::{Handle, metered, run_operation, shared_position, wasi2_code};
 use crate::container::guest::Guest;
@@ -119,7 +119,7 @@ fn wasi2_stream(
 ) -> wasmtime::Result<Resource<DynInputStream>> {
     let stream: DynInputStream = Box::new(Wasi2Stream {
         reader: reader(guest, file, offset)?,
-        shared: shared_position(guest, file, offset),
+        shared: shared_position(guest, file, Direction::Read, offset),
     });
     Ok(guest.ctx().table.push(stream)?)
 }
@@ -134,16 +134,17 @@ struct Wasi2Stream {
 impl InputStream for Wasi2Stream {
     fn read(&mut self, size: usize) -> p2::StreamResult<Bytes> {
         if size == 0 {
+            self.shared.advance(0);
             return Ok(Bytes::new());
         }
-        match read_some(&mut self.reader, size) {
-            Ok(bytes) if bytes.is_empty() => Err(StreamError::Closed),
-            Ok(bytes) => {
-                self.shared.advance(bytes.len());
-                Ok(bytes.into())
-            }
-            Err(error) => Err(StreamError::LastOperationFailed(error.into())),
+        self.reader.move_to(self.shared.offset());
+        let bytes = read_some(&mut self.reader, size)
+            .map_err(|error| StreamError::LastOperationFailed(error.into()))?;
+        self.shared.advance(bytes.len());
+        if bytes.is_empty() {
+            return Err(StreamError::Closed);
         }
+        Ok(bytes.into())
     }
 }
 

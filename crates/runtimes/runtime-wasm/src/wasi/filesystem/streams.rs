@@ -37,17 +37,16 @@ pub(super) struct Wasi2Stream {
 
 impl OutputStream for Wasi2Stream {
     fn write(&mut self, bytes: Bytes) -> p2::StreamResult<()> {
-        let position = self.cursor.position();
+        if let Some(shared) = &self.shared {
+            self.cursor.move_to(shared.offset());
+        }
         self.cursor.write_all(&bytes).map_err(|error| {
             // Log the cause now, because many guests never ask for a stream error's code.
             self.platform.report_file_error(&error);
             StreamError::LastOperationFailed(error.into())
         })?;
-        if let (Position::At(offset), Some(shared)) = (position, &self.shared) {
-            let expected = shared.advance(bytes.len());
-            if offset != expected && !bytes.is_empty() {
-                self.platform.report_misplaced_write(offset, expected);
-            }
+        if let Some(shared) = &self.shared {
+            shared.advance(bytes.len());
         }
         Ok(())
     }
