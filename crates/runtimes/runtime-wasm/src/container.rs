@@ -1,5 +1,6 @@
 //! A container: an image with its environment and resource account. Each container runs once.
 
+pub(crate) mod clients;
 pub(crate) mod database;
 pub(crate) mod exit;
 pub(crate) mod guest;
@@ -460,6 +461,20 @@ pub(crate) async fn termination_requested(
     }
 }
 
+/// Waits until the host has to terminate a command. WASI has no `SIGTERM`, so at a stop the host does
+/// what a server would: it takes no new clients, and lets the guest finish with those that it has.
+async fn until_terminated(container: &Container) -> TerminationRequest {
+    let termination = termination_requested(container, container.terminated_at()).await;
+    if termination != TerminationRequest::Stop {
+        return termination;
+    }
+    tokio::select! {
+        biased;
+        () = container.environment.platform.clients.drain() => termination,
+        kill = termination_requested(container, TerminationRequest::Kill) => kill,
+    }
+}
+
 /// Runs a container until it exits. The permit is for a command's only instance, or for a service's
 /// startup code. A library has none.
 pub(crate) async fn run(
@@ -592,7 +607,7 @@ async fn command(shared: &Arc<Shared>, container: &Arc<Container>, permit: Optio
             }
             Err(error) => exit::failed(&format!("the runtime failed: {error}")),
         },
-        termination = termination_requested(container, container.terminated_at()) => {
+        termination = until_terminated(container) => {
             // The guest stops at its next yield, which is within one time slice, or when its
             // blocking file call returns.
             task.abort();

@@ -22,6 +22,7 @@ use futures_util::TryFutureExt as _;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
+use crate::container::clients::Clients;
 use crate::container::database::Database;
 use crate::container::termination::TerminationRequest;
 use crate::cpu::account::Account;
@@ -52,6 +53,7 @@ pub(crate) struct Platform {
     pub(crate) log: Log,
     /// The strongest termination request so far.
     pub(crate) termination: watch::Sender<TerminationRequest>,
+    pub(crate) clients: Arc<Clients>,
     /// The hosts that its guests may call.
     pub(crate) hosts: HostFilter,
     /// The client for outgoing requests, created on first use.
@@ -96,6 +98,7 @@ impl Platform {
             container: spec.id.clone(),
             host: Arc::clone(host),
             hosts: HostFilter::new(spec, component.map(Arc::new), log.clone())?,
+            clients: Arc::default(),
             http: OnceLock::new(),
             log,
             termination: termination.unwrap_or_else(|| watch::Sender::new(TerminationRequest::No)),

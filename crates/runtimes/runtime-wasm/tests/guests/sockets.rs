@@ -4,10 +4,11 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use coracle_runtime::{
-    ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand,
-    RuntimeEvent, RuntimeKind, Sandbox, StreamSpec,
+    ByteStream, ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _,
+    RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StreamSpec,
 };
 use coracle_test_targets::needs_wasm_targets;
 
@@ -375,9 +376,10 @@ fn connections_that_a_full_container_has_no_memory_for_are_refused() {
         run(&world, POD, "client", &["take", "10.42.0.6:7000", "200"]),
         "error ConnectionRefused\n"
     );
-    // The incoming traffic has not terminated the guest.
-    world.send(RuntimeCommand::StopContainer(server.clone()));
-    assert_eq!(world.exit(&server).code, 143);
+    // The incoming traffic has not terminated the guest. A stop would wait for its connections.
+    world.send(RuntimeCommand::KillContainer(server.clone()));
+    let exit = world.exit(&server);
+    assert_eq!((exit.code, exit.reason), (137, None));
 }
 
 #[needs_wasm_targets]
@@ -485,4 +487,37 @@ fn allowed_hosts_restrict_the_lookups_connections_and_datagrams_of_sockets() {
         "stderr",
         &format!("does not allow a socket to {OTHER_ADDRESS}:7001"),
     );
+}
+
+/// Starts a server, connects clients that send nothing yet, and stops it.
+fn stopping_with_clients(world: &World, count: usize) -> (ContainerId, Vec<ByteStream>) {
+    let id = serving(world, POD, "main", &["serve", "0.0.0.0:7000"]);
+    let clients = (0..count).map(|_| world.open(7000).unwrap()).collect();
+    world.send(RuntimeCommand::StopContainer(id.clone()));
+    let deadline = Instant::now() + Duration::from_mins(1);
+    while world.open(7000).is_ok() {
+        assert!(Instant::now() < deadline, "it still takes new clients");
+        std::thread::yield_now();
+    }
+    (id, clients)
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_stopping_server_gets_no_new_clients_and_ends_after_those_that_it_has() {
+    let world = world();
+    let (id, clients) = stopping_with_clients(&world, 2);
+    for client in clients {
+        assert!(exchange_over(client, "hello\n").contains("heard \"hello\""));
+    }
+    assert_eq!(world.exit(&id).code, 143);
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_client_does_not_keep_a_server_beyond_its_grace_period() {
+    let world = world();
+    let (id, _clients) = stopping_with_clients(&world, 1);
+    world.send(RuntimeCommand::KillContainer(id.clone()));
+    assert_eq!(world.exit(&id).code, 137);
 }

@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, Wr
 use tokio::task::JoinHandle;
 
 use super::{BUFFER, SocketFailure};
+use crate::container::clients::Client;
 use crate::cpu::placement::Spawner;
 use crate::cpu::slices;
 use crate::memory::Held;
@@ -24,6 +25,13 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
+/// What a connection counts toward, until both its halves are gone and its last bytes are sent.
+pub(super) struct Charge {
+    pub(super) _memory: Held,
+    /// `None` if the guest has opened the connection.
+    pub(super) _client: Option<Client>,
+}
+
 /// The read half of a connection.
 pub(crate) struct Reader {
     /// `None` once reading has finished.
@@ -33,7 +41,7 @@ pub(crate) struct Reader {
     broken: bool,
     /// Whether the guest has accepted the connection, so that what it reads are requests.
     pub(super) is_accepted: bool,
-    _held: Arc<Held>,
+    _charge: Arc<Charge>,
 }
 
 /// The write half of a connection.
@@ -42,7 +50,7 @@ pub(crate) struct Writer {
     /// Whether a write to a closed peer has already been reported as successful.
     has_lost_bytes: bool,
     io: Spawner,
-    held: Arc<Held>,
+    charge: Arc<Charge>,
 }
 
 type Out = WriteHalf<Box<dyn Stream>>;
@@ -56,16 +64,16 @@ enum Writing {
     Broken,
 }
 
-/// Splits a connection into its halves. Its memory is released once both are dropped.
-pub(super) fn split(stream: Box<dyn Stream>, held: Held, io: &Spawner) -> (Reader, Writer) {
+/// Splits a connection into its halves.
+pub(super) fn split(stream: Box<dyn Stream>, charge: Charge, io: &Spawner) -> (Reader, Writer) {
     let (from, to) = tokio::io::split(stream);
-    let held = Arc::new(held);
+    let charge = Arc::new(charge);
     let reader = Reader {
         half: Some(from),
         ahead: Bytes::new(),
         broken: false,
         is_accepted: false,
-        _held: Arc::clone(&held),
+        _charge: Arc::clone(&charge),
     };
     (
         reader,
@@ -73,7 +81,7 @@ pub(super) fn split(stream: Box<dyn Stream>, held: Held, io: &Spawner) -> (Reade
             state: Writing::Idle(to),
             has_lost_bytes: false,
             io: io.clone(),
-            held,
+            charge,
         },
     )
 }
@@ -179,9 +187,9 @@ impl Writer {
                     return Err(SocketFailure::BrokenPipe);
                 }
                 Poll::Pending => {
-                    let held = Arc::clone(&self.held);
+                    let charge = Arc::clone(&self.charge);
                     self.state = Writing::Busy(self.io.spawn(async move {
-                        let _held = held;
+                        let _charge = charge;
                         half.write_all(&bytes).await?;
                         half.flush().await?;
                         Ok(half)
@@ -223,14 +231,14 @@ impl Writer {
     /// Shuts down the write half. The peer reads EOF after the bytes already written.
     pub(crate) fn shut(&mut self) {
         let state = std::mem::replace(&mut self.state, Writing::Closed);
-        let held = Arc::clone(&self.held);
+        let charge = Arc::clone(&self.charge);
         match state {
-            Writing::Idle(half) => _ = self.io.spawn(async move { end(half, held).await }),
+            Writing::Idle(half) => _ = self.io.spawn(async move { end(half, charge).await }),
             Writing::Busy(task) => {
                 self.io.spawn(async move {
                     let abort = task.abort_handle();
                     match tokio::time::timeout(LINGER, task).await {
-                        Ok(Ok(Ok(half))) => end(half, held).await,
+                        Ok(Ok(Ok(half))) => end(half, charge).await,
                         _ => abort.abort(),
                     }
                 });
@@ -258,6 +266,6 @@ fn is_first_loss(has_lost_bytes: &mut bool, error: &io::Error) -> bool {
     error.raw_os_error().is_none() && !std::mem::replace(has_lost_bytes, true)
 }
 
-async fn end(mut half: Out, _held: Arc<Held>) {
+async fn end(mut half: Out, _charge: Arc<Charge>) {
     let _ = tokio::time::timeout(LINGER, half.shutdown()).await;
 }

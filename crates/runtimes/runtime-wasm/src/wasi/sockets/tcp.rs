@@ -15,10 +15,11 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use super::connection::{Reader, Stream, Writer, split};
+use super::connection::{Charge, Reader, Stream, Writer, split};
 use super::{
     ACCEPTED_BYTES, BUFFER, CONNECTION_BYTES, Family, GuestNetwork, SocketFailure, is_remote,
 };
+use crate::container::clients::Clients;
 use crate::http::router::SocketUse;
 use crate::memory::{Held, MemoryAccount};
 use crate::network::pipe::TokioStream;
@@ -37,6 +38,7 @@ pub(crate) struct AcceptQueue {
     /// Set while the socket accepts connections.
     queue: Mutex<Option<mpsc::Sender<PendingConnection>>>,
     memory: Arc<MemoryAccount>,
+    clients: Arc<Clients>,
 }
 
 /// A connection that is waiting to be accepted.
@@ -44,7 +46,7 @@ struct PendingConnection {
     stream: ByteStream,
     at: SocketAddr,
     from: SocketAddr,
-    held: Held,
+    charge: Charge,
 }
 
 impl AcceptQueue {
@@ -56,7 +58,7 @@ impl AcceptQueue {
     }
 
     /// Queues a connection, waiting briefly if the backlog is full. Returns `None` if the listener
-    /// is gone, or has no room or memory.
+    /// is gone, has no room or memory, or its container is stopping.
     pub(crate) fn connect(
         &self,
         at: SocketAddr,
@@ -65,7 +67,9 @@ impl AcceptQueue {
     ) -> impl Future<Output = Option<ByteStream>> + Send + use<> {
         let queue = self.queue.lock().clone();
         let memory = Arc::clone(&self.memory);
+        let admitted = self.clients.admit();
         async move {
+            let admitted = admitted?;
             let place = match queue?.try_reserve_owned() {
                 Ok(place) => place,
                 Err(TrySendError::Full(queue)) => timeout(BACKLOG_WAIT, queue.reserve_owned())
@@ -89,7 +93,10 @@ impl AcceptQueue {
                 stream,
                 at,
                 from,
-                held,
+                charge: Charge {
+                    _memory: held,
+                    _client: Some(admitted),
+                },
             });
             Some(client)
         }
@@ -148,13 +155,13 @@ impl Accepting {
             stream,
             at,
             from,
-            held,
+            charge,
         }) = self.ahead.take()
         else {
             return Poll::Pending;
         };
         let stream: Box<dyn Stream> = Box::new(TokioStream(stream));
-        let (mut reader, writer) = split(stream, held, &self.net.io);
+        let (mut reader, writer) = split(stream, charge, &self.net.io);
         reader.is_accepted = true;
         let connected = Connected {
             at,
@@ -296,6 +303,7 @@ impl TcpSocket {
         let accept_queue = Arc::new(AcceptQueue {
             queue: Mutex::default(),
             memory: Arc::clone(&self.net.memory),
+            clients: Arc::clone(&self.net.platform.clients),
         });
         let early = self
             .net
@@ -484,7 +492,11 @@ impl TcpSocket {
         let (state, result) = match (dialed, held) {
             (Ok(Ok(stream)), Some(held)) => {
                 let stream: Box<dyn Stream> = Box::new(TokioStream(stream));
-                let (reader, writer) = split(stream, held, &self.net.io);
+                let charge = Charge {
+                    _memory: held,
+                    _client: None,
+                };
+                let (reader, writer) = split(stream, charge, &self.net.io);
                 let reader = Some(reader);
                 let writer = Some(writer);
                 (
@@ -568,6 +580,7 @@ mod tests {
         let accept_queue = AcceptQueue {
             queue: Mutex::new(Some(sender)),
             memory,
+            clients: Arc::default(),
         };
         let here = SocketAddr::from(([127, 0, 0, 1], 1));
         let connect = || Box::pin(accept_queue.connect(here, here, None));
