@@ -50,6 +50,9 @@ pub(crate) trait HttpService: std::fmt::Debug + Send + Sync {
     /// Opens a connection to the service. Returns `None` if it is at its connection limit.
     fn connect(self: Arc<Self>, from: Option<SocketAddr>) -> Option<ByteStream>;
 
+    /// Opens a connection for one of the node's probes, whatever the limit.
+    fn connect_probe(self: Arc<Self>) -> ByteStream;
+
     /// Serves a client directly on the client's stream. Returns the stream if the service is at its
     /// connection limit.
     fn take(
@@ -360,6 +363,21 @@ impl Network {
                 )
             }),
             (Err(error), _) => Box::pin(ready(Err(error))),
+        }
+    }
+
+    /// Connects a probe to the pod's own address.
+    pub(crate) fn connect_probe(
+        &self,
+        host: &dyn RuntimeHost,
+        pod: &Uid,
+        to: SocketAddr,
+    ) -> Connecting {
+        let binding = (pod.clone(), Protocol::Tcp, to.port(), Side::Own);
+        let holder = self.0.lock().bindings.get(&binding).cloned();
+        match holder {
+            Some(Holder::Service(service)) => Box::pin(ready(Ok(service.connect_probe()))),
+            _ => self.connect(host, pod, to, None),
         }
     }
 

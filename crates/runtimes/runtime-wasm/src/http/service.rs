@@ -198,17 +198,12 @@ impl HttpService for Service {
         let counted = self.clients.enter(from)?;
         let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         let charge = self.buffers().connect(CONNECTION_BYTES + PIPE_BYTES).ok()?;
-        let exchanges = Arc::<Exchanges>::default();
-        let (theirs, ours) = pipe::pair(&exchanges);
-        let broken = std::future::pending();
-        let connection = Arc::clone(&self).connection(ours, from, broken, exchanges);
-        self.shared.services.spawn(async move {
-            drop(connection.await);
-            drop(charge);
-            drop(counted);
-            drop(permit);
-        });
-        Some(theirs)
+        Some(self.connect_by_pipe(from, Box::new((charge, counted, permit))))
+    }
+
+    /// A crowd must not get the container restarted. The node runs only a few probes at a time.
+    fn connect_probe(self: Arc<Self>) -> ByteStream {
+        self.connect_by_pipe(None, Box::new(()))
     }
 
     fn take(
@@ -276,6 +271,23 @@ impl HttpService for Service {
 }
 
 impl Service {
+    /// Opens a connection for a client in this process, and keeps `held` until it has ended.
+    fn connect_by_pipe(
+        self: &Arc<Self>,
+        from: Option<SocketAddr>,
+        held: Box<dyn Send>,
+    ) -> ByteStream {
+        let exchanges = Arc::<Exchanges>::default();
+        let (theirs, ours) = pipe::pair(&exchanges);
+        let broken = std::future::pending();
+        let connection = Arc::clone(self).connection(ours, from, broken, exchanges);
+        self.shared.services.spawn(async move {
+            drop(connection.await);
+            drop(held);
+        });
+        theirs
+    }
+
     fn buffers(&self) -> &Arc<Buffers> {
         self.container.account.memory.buffers()
     }

@@ -33,7 +33,7 @@ impl Target {
             None => {
                 shared
                     .network
-                    .connect(&*shared.host, &self.pod, (self.address, port).into(), None)
+                    .connect_probe(&*shared.host, &self.pod, (self.address, port).into())
             }
         }
     }

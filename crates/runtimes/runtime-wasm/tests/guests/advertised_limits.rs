@@ -1,7 +1,7 @@
 //! Takes each version of WASI to the limits in `docs/reference/limits.md`, to show that no other
 //! limit lies below them. `socket_behaviours.rs` does so for the number of sockets.
 
-use coracle_runtime::{ByteStream, Limits, Runtime as _, StreamSpec};
+use coracle_runtime::{ByteStream, Limits, ProbeAction, ProbeResult, Runtime as _, StreamSpec};
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::future::join_all;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -62,6 +62,11 @@ impl Service {
             assert!(clients.len() <= 1_024);
         }
         assert_eq!(clients.len(), 1_024);
+        let probe = ProbeAction::Tcp {
+            host: None,
+            port: self.port,
+        };
+        assert_eq!(self.world.probe(probe), ProbeResult::Success);
     }
 
     /// Fills eight connections with requests that wait in their handlers, or for an instance.
