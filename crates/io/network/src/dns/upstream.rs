@@ -1,6 +1,7 @@
 //! Forwards outside names to the machine's resolvers, and caches the answers.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_runtime::budget::{Budget, Budgets, Owner, Resource};
@@ -24,7 +25,7 @@ const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent upstream queries. Further queries fail immediately, so that a
 /// flood is not passed upstream.
 const QUERIES_MAX: u64 = 512;
-/// The timeout of an upstream query, and the number of attempts.
+/// The timeout of a query to one resolver, and how often each is tried.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS: usize = 2;
 /// How often the host's resolver list is reread. It changes when a laptop switches networks.
@@ -44,11 +45,11 @@ pub struct Upstream {
     permits: Budget,
 }
 
-/// The client for the most recently read list of resolvers.
+/// The clients for the most recently read list of resolvers.
 struct Current {
     read_at: Instant,
     servers: Vec<IpAddr>,
-    resolver: Option<TokioResolver>,
+    resolvers: Arc<[TokioResolver]>,
 }
 
 impl std::fmt::Debug for Upstream {
@@ -74,7 +75,7 @@ impl Upstream {
         }
     }
 
-    fn resolver(&self) -> Option<TokioResolver> {
+    fn resolvers(&self) -> Arc<[TokioResolver]> {
         let mut current = self.current.lock();
         let now = Instant::now();
         if current
@@ -89,16 +90,18 @@ impl Upstream {
                 given()
             };
             let servers: Vec<IpAddr> = listed.iter().map(|server| server.ip).collect();
-            // Keep the existing client unless the list has changed.
+            // Keep the existing clients unless the list has changed.
             let same = current.take().filter(|current| current.servers == servers);
-            let resolver = same.map_or_else(|| resolver(listed), |current| current.resolver);
+            let new = || listed.into_iter().filter_map(resolver).collect();
+            let resolvers = same.map_or_else(new, |current| current.resolvers);
             *current = Some(Current {
                 read_at: now,
                 servers,
-                resolver,
+                resolvers,
             });
         }
-        current.as_ref()?.resolver.clone()
+        let resolvers = current.as_ref().map(|it| Arc::clone(&it.resolvers));
+        resolvers.unwrap_or_default()
     }
 
     /// Returns a cached response, or queries a resolver. Every failure becomes SERVFAIL.
@@ -111,19 +114,39 @@ impl Upstream {
             code: ResponseCode::ServFail,
             ..Reply::default()
         };
-        let Some(resolver) = self.resolver() else {
+        let resolvers = self.resolvers();
+        if resolvers.is_empty() {
             return failed();
-        };
+        }
         let Ok(_permit) = self.permits.try_take(client, 1) else {
             return failed();
         };
-        let result = resolver
-            .lookup(name.clone(), kind)
-            .await
-            .map(|found| found.message().clone());
+        let result = ask_in_order(&resolvers, name, kind).await;
         self.known.insert(query, result.clone(), Instant::now());
         reply(name, result)
     }
+}
+
+/// Asks the next resolver only if the previous one fails, as resolv.conf(5) says. Only the first may
+/// know the private names of a VPN.
+///
+/// hickory-resolver 0.26 can keep an order too, but it gives all resolvers one timeout together, so
+/// that a silent first one would hide the others.
+async fn ask_in_order(
+    resolvers: &[TokioResolver],
+    name: &Name,
+    kind: RecordType,
+) -> Result<Message, NetError> {
+    let mut last = NetError::NoConnections;
+    for attempt in 0..ATTEMPTS * resolvers.len() {
+        let resolver = &resolvers[attempt % resolvers.len()];
+        match resolver.lookup(name.clone(), kind).await {
+            Ok(found) => return Ok(found.message().clone()),
+            Err(none @ NetError::Dns(DnsError::NoRecordsFound(_))) => return Err(none),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
 }
 
 fn reply(name: &Name, result: Result<Message, NetError>) -> Reply {
@@ -177,7 +200,8 @@ fn options() -> ResolverOpts {
     let mut options = ResolverOpts::default();
     options.ndots = 0;
     options.timeout = TIMEOUT;
-    options.attempts = ATTEMPTS;
+    // These are repetitions, which `ask_in_order` makes itself.
+    options.attempts = 0;
     // `Upstream` has its own cache.
     options.cache_size = 0;
     options.positive_max_ttl = Some(CACHE_TTL_MAX);
@@ -188,11 +212,8 @@ fn options() -> ResolverOpts {
     options
 }
 
-fn resolver(servers: Vec<NameServerConfig>) -> Option<TokioResolver> {
-    if servers.is_empty() {
-        return None;
-    }
-    let config = ResolverConfig::from_name_servers(servers);
+fn resolver(server: NameServerConfig) -> Option<TokioResolver> {
+    let config = ResolverConfig::from_name_servers(vec![server]);
     let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
         .with_options(options());
     match builder.build() {
@@ -208,7 +229,6 @@ fn resolver(servers: Vec<NameServerConfig>) -> Option<TokioResolver> {
 mod tests {
     use std::net::Ipv4Addr;
     use std::str::FromStr as _;
-    use std::sync::Arc;
 
     use hickory_proto::op::{MessageType, OpCode};
     use hickory_proto::rr::rdata::A;
@@ -247,6 +267,27 @@ mod tests {
             }
         });
         address
+    }
+
+    #[tokio::test]
+    async fn the_second_resolver_is_asked_only_if_the_first_fails() {
+        let [private, public] = ["private.example.", "public.example."].map(Name::from_str);
+        let [private, public] = [private.unwrap(), public.unwrap()];
+        let own = Range::parse("10.43.0.0/16").unwrap();
+        let upstream = |servers| Upstream::new(servers, own, &Budgets::default());
+        let client = Owner::pod("shop", "web");
+        let first = resolver_of_one(private.clone()).await;
+
+        let unasked = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        unasked.set_nonblocking(true).unwrap();
+        let both = upstream(vec![first, unasked.local_addr().unwrap()]);
+        let reply = both.lookup(&private, RecordType::A, &client).await;
+        assert_eq!(reply.answers.len(), 1);
+        unasked.recv(&mut [0; 512]).unwrap_err();
+
+        let both = upstream(vec![first, resolver_of_one(public.clone()).await]);
+        let reply = both.lookup(&public, RecordType::A, &client).await;
+        assert_eq!(reply.answers.len(), 1);
     }
 
     #[tokio::test]
