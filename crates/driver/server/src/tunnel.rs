@@ -2,7 +2,6 @@
 //! requests.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::WebSocketUpgrade;
@@ -53,12 +52,7 @@ pub(crate) async fn respond(
         } => {
             let log = log(server, &node, &namespace, &name, &uid, &container, options)?;
             match websocket {
-                Some(websocket) => in_messages(
-                    websocket,
-                    log.body,
-                    server.access.requests.limits().stall,
-                    permit,
-                ),
+                Some(websocket) => in_messages(server, websocket, log.body, permit),
                 None => Ok(text(log)),
             }
         }
@@ -282,9 +276,9 @@ fn log(
 
 /// Sends a log over a WebSocket. The first message is empty, and signals that the log exists.
 fn in_messages(
+    server: &HttpServer,
     websocket: WebSocketUpgrade,
     log: Body,
-    stall: Duration,
     permit: tunnel::StreamPermit,
 ) -> Result<Response<Body>, Status> {
     let (websocket, protocol) = tunnel::agree(websocket, &LOG_PROTOCOLS)?;
@@ -296,7 +290,11 @@ fn in_messages(
         .into_data_stream()
         .filter_map(|chunk| std::future::ready(chunk.ok()));
     let messages = stream::iter([Bytes::new()]).chain(chunks).map(message);
-    Ok(tunnel::send_messages(websocket, messages, stall, permit))
+    let stall = server.access.requests.limits().stall;
+    let shutdown = server.replica.shutdown.clone();
+    Ok(tunnel::send_messages(
+        websocket, messages, stall, permit, shutdown,
+    ))
 }
 
 fn text(log: Log) -> Response<Body> {

@@ -9,13 +9,17 @@ use futures_util::FutureExt as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use tokio::time::timeout;
 
 /// The initial and the largest read size.
 const BUFFER_INITIAL: usize = 8 << 10;
 pub(crate) const BUFFER_MAX: usize = 64 << 10;
 
-/// How long one side of an upgraded connection may keep sending after the other side has closed.
+/// How long the server of an upgraded connection may keep sending after the client has closed.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the client of an upgraded connection may take to read the rest and to close, after the
+/// server has. The sockets between them may hold megabytes.
+const LINGER_MAX: Duration = Duration::from_mins(10);
 
 /// Copies in both directions until both have ended. Each direction closes independently.
 ///
@@ -37,24 +41,39 @@ pub async fn copy_bidirectional(
     copied
 }
 
-/// Copies between two upgraded connections. Once one side closes, the other has a limited time to
-/// finish, so that it cannot hold the connection forever.
-pub(crate) async fn copy_upgraded(one: OnUpgrade, other: OnUpgrade) {
-    let (Ok(one), Ok(other)) = (one.await, other.await) else {
-        return;
-    };
-    let (mut from_one, mut to_one) = split(TokioIo::new(one));
-    let (mut from_other, mut to_other) = split(TokioIo::new(other));
-    let mut there = std::pin::pin!(copy_one_direction(&mut from_one, &mut to_other));
-    let mut back = std::pin::pin!(copy_one_direction(&mut from_other, &mut to_one));
-    let rest = tokio::select! {
-        biased;
-        result = &mut there => result.map(|()| back as std::pin::Pin<&mut (dyn Future<Output = _> + Send)>),
-        result = &mut back => result.map(|()| there as _),
-    };
-    if let Ok(rest) = rest {
-        let _ = tokio::time::timeout(HALF_CLOSE_TIMEOUT, rest).await;
+/// Copies between the upgraded connections of a proxy's server and its client.
+pub(crate) async fn copy_upgraded(server: OnUpgrade, client: OnUpgrade) {
+    if let (Ok(server), Ok(client)) = (server.await, client.await) {
+        copy_until_client_closes(TokioIo::new(server), TokioIo::new(client)).await;
     }
+}
+
+/// Reads from the client until it closes, even if the server is gone. A closed socket would answer
+/// the client's next ping with a reset, which discards what it has not read yet (RFC 9112, 9.6).
+async fn copy_until_client_closes(
+    server: impl AsyncRead + AsyncWrite,
+    client: impl AsyncRead + AsyncWrite,
+) {
+    let (mut from_server, mut to_server) = split(server);
+    let (mut from_client, mut to_client) = split(client);
+    let mut there = std::pin::pin!(async {
+        let copied = copy_one_direction(&mut from_client, &mut to_server).await;
+        if copied.is_err() {
+            let _ = to_server.shutdown().await;
+            let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
+        }
+    });
+    let mut back = std::pin::pin!(async {
+        let copied = copy_one_direction(&mut from_server, &mut to_client).await;
+        if copied.is_err() {
+            let _ = to_client.shutdown().await;
+        }
+    });
+    let _ = tokio::select! {
+        biased;
+        () = &mut there => timeout(HALF_CLOSE_TIMEOUT, back).await,
+        () = &mut back => timeout(LINGER_MAX, there).await,
+    };
 }
 
 /// Copies one stream to the other until its end, then shuts down the writer.
@@ -167,6 +186,22 @@ mod tests {
             io::ErrorKind::ConnectionReset
         );
         assert_eq!(to.taken, ["one, two"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_that_pings_gets_all_that_a_closed_server_has_sent() {
+        let (mut client, near) = duplex(100);
+        let (far, mut server) = duplex(1_000);
+        server.write_all(&[7; 1_000]).await.unwrap();
+        drop(server);
+        let carrying = tokio::spawn(copy_until_client_closes(far, near));
+        for _ in 0..20 {
+            client.write_all(b"a rather long ping").await.unwrap();
+            tokio::time::sleep(2 * HALF_CLOSE_TIMEOUT).await;
+            client.read_exact(&mut [0; 50]).await.unwrap();
+        }
+        // This client never closes, which must not keep the connection forever.
+        carrying.await.unwrap();
     }
 
     #[tokio::test]

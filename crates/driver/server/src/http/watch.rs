@@ -86,6 +86,9 @@ pub(super) fn serve(
         }
     }
     let stall = server.access.requests.limits().stall;
+    // The connection outlasts the watch, until its client has read the last frame.
+    let held = permit.clone().map(|permit| permit as _);
+    let shutdown = server.replica.shutdown.clone();
     let messages = frames(server, watcher, permit, faults).flat_map(|frames| {
         let texts = frames
             .into_iter()
@@ -93,7 +96,7 @@ pub(super) fn serve(
         stream::iter(texts.map(Message::Text))
     });
     Ok(coracle_network::tunnel::send_messages(
-        websocket, messages, stall, None,
+        websocket, messages, stall, held, shutdown,
     ))
 }
 

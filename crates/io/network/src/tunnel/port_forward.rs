@@ -13,7 +13,7 @@ use axum::extract::WebSocketUpgrade;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Status, Uid};
 use coracle_runtime::{ByteStream, Drained, OpenError};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::StreamExt as _;
 use http::Response;
 use http::request::Parts;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -23,7 +23,7 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::StreamPermit;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
-use super::upgrade::{self, CHUNK_BYTES, CHUNKS_MAX, Coding, Outgoing};
+use super::upgrade::{self, CHUNK_BYTES, CHUNKS_MAX, Coding, Incoming, Outgoing, Upgraded};
 use crate::DataPlane;
 use crate::dialer::{self, PodPort, Protocol};
 
@@ -70,35 +70,48 @@ pub fn respond(
 ) -> Result<Response<Body>, Status> {
     let target = Arc::new(target);
     let Some(websocket) = websocket else {
-        let shutdown = target.plane.shutdown.clone();
-        return upgrade::to_spdy(
-            parts,
-            &[STREAM_PROTOCOL],
-            shutdown,
-            |_, outgoing, incoming| Session::new(target, outgoing).run(incoming),
-        );
+        return upgrade::to_spdy(parts, &[STREAM_PROTOCOL], |connection| {
+            serve(target, connection, over_spdy)
+        });
     };
     let (websocket, protocol) = upgrade::agree(websocket, &WEBSOCKET_PROTOCOLS)?;
     match protocol {
-        SPDY_IN_WEBSOCKET => Ok(websocket.on_upgrade(|socket| async move {
-            let shutdown = target.plane.shutdown.clone();
-            let (outgoing, incoming) = upgrade::messages(socket, Coding::Binary);
-            shutdown
-                .run_until_cancelled(Session::new(target, outgoing).run(incoming))
-                .await;
+        SPDY_IN_WEBSOCKET => Ok(websocket.on_upgrade(|socket| {
+            serve(
+                target,
+                Upgraded::messages(socket, Coding::Binary),
+                over_spdy,
+            )
         })),
         _ if ports.is_empty() => Err(Status::bad_request("query parameter \"ports\" is required")),
         _ if ports.len() > PORTS_MAX => Err(Status::bad_request(format!(
             "at most {PORTS_MAX} ports can be forwarded"
         ))),
-        _ => Ok(websocket.on_upgrade(move |socket| async move {
-            let shutdown = target.plane.shutdown.clone();
-            let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
-            shutdown
-                .run_until_cancelled(channels(target, ports, outgoing, incoming))
-                .await;
+        _ => Ok(websocket.on_upgrade(move |socket| {
+            let connection = Upgraded::messages(socket, Coding::of(protocol));
+            serve(target, connection, |target, outgoing, incoming| {
+                channels(target, ports, outgoing, incoming)
+            })
         })),
     }
+}
+
+/// Runs a session on a client's connection, unless the member stops.
+async fn serve<Running: Future<Output = ()>>(
+    target: Arc<Target>,
+    connection: Upgraded,
+    run: impl FnOnce(Arc<Target>, Outgoing, Incoming) -> Running,
+) {
+    let shutdown = target.plane.shutdown.clone();
+    let permit = target.permit.clone();
+    let serving = connection.serve(permit, &shutdown, |outgoing, incoming| {
+        run(target, outgoing, incoming)
+    });
+    shutdown.run_until_cancelled(serving).await;
+}
+
+async fn over_spdy(target: Arc<Target>, outgoing: Outgoing, incoming: Incoming) {
+    Session::new(target, outgoing).run(incoming).await;
 }
 
 /// The two streams of one connection: data and errors.
@@ -147,7 +160,7 @@ impl Session {
     }
 
     /// Runs until the client disconnects, which also closes its forwarded connections.
-    async fn run(mut self, mut incoming: impl Stream<Item = Bytes> + Unpin) {
+    async fn run(mut self, mut incoming: Incoming) {
         let mut decoder = Decoder::default();
         loop {
             tokio::select! {
@@ -365,7 +378,7 @@ async fn channels(
     target: Arc<Target>,
     ports: Vec<u16>,
     outgoing: Outgoing,
-    mut incoming: impl Stream<Item = Bytes> + Unpin,
+    mut incoming: Incoming,
 ) {
     let mut tasks = JoinSet::new();
     let mut senders = Vec::new();

@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::StreamPermit;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
-use super::upgrade::{self, CHUNK_BYTES, CHUNKS_MAX, Coding, Incoming, Outgoing};
+use super::upgrade::{self, CHUNK_BYTES, CHUNKS_MAX, Coding, Incoming, Outgoing, Upgraded};
 use crate::DataPlane;
 
 /// The WebSocket channel protocols, newest first. A client that requests none gets version 1.
@@ -171,29 +171,20 @@ pub fn respond(
         }
         let shutdown = plane.shutdown.clone();
         let Some((websocket, protocol)) = websocket else {
-            // The session handles shutdown itself, so that it can notify the client.
-            return upgrade::to_spdy(
-                parts,
-                &[SPDY_PROTOCOL],
-                CancellationToken::new(),
-                move |_, outgoing, incoming| async move {
-                    let _permit = permit;
-                    over_spdy(session, requested, outgoing, incoming, &shutdown).await;
-                },
-            );
+            return upgrade::to_spdy(parts, &[SPDY_PROTOCOL], move |connection| async move {
+                let run = |outgoing, incoming| {
+                    over_spdy(session, requested, outgoing, incoming, &shutdown)
+                };
+                connection.serve(permit, &shutdown, run).await;
+            });
         };
         Ok(websocket.on_upgrade(move |socket| async move {
-            let _permit = permit;
-            let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
-            over_channels(
-                session,
-                requested,
-                ExitFormat::of(protocol),
-                outgoing,
-                incoming,
-                &shutdown,
-            )
-            .await;
+            let format = ExitFormat::of(protocol);
+            let run = |outgoing, incoming| {
+                over_channels(session, requested, format, outgoing, incoming, &shutdown)
+            };
+            let connection = Upgraded::messages(socket, Coding::of(protocol));
+            connection.serve(permit, &shutdown, run).await;
         }))
     })
 }

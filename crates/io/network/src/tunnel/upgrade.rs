@@ -1,7 +1,12 @@
 //! Upgraded connections. Presents WebSocket messages and SPDY bytes as chunks in both directions,
 //! and serves send-only WebSockets.
+//!
+//! Each of them ends by reading until its client has closed. A socket that is closed earlier answers
+//! the client's next ping with a reset, which discards whatever a slow reader has not got yet
+//! (RFC 9112, 9.6). Until then the client keeps its permit, which limits such connections.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -16,8 +21,10 @@ use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -30,8 +37,10 @@ pub(super) const CHUNK_BYTES: usize = 32 << 10;
 pub(super) const CHUNKS_MAX: usize = 16;
 /// The size limit of a client's message.
 const MESSAGE_MAX: usize = 4 << 20;
-/// How long a client has to acknowledge that a WebSocket is closing.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a client may be silent after a WebSocket's close frame. axum cannot shut down only the
+/// sending side of the socket, and some clients wait for its end instead of answering. Closing it
+/// loses nothing unless the client sends again, and those that ping do so more often than this.
+const CLOSING_SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Chunks for the client, in the transport's own framing.
 pub(super) type Outgoing = mpsc::Sender<Bytes>;
@@ -72,16 +81,18 @@ fn bounded(websocket: WebSocketUpgrade) -> WebSocketUpgrade {
 }
 
 /// Sends messages over a WebSocket on which the client only reads. Closes it after the last
-/// message, or when the client reads nothing for `stall`. The permit is held until then.
+/// message, or when the client reads nothing for `stall`.
 pub fn send_messages(
     websocket: WebSocketUpgrade,
     outgoing: impl Stream<Item = Message> + Send + 'static,
     stall: Duration,
     permit: StreamPermit,
+    shutdown: CancellationToken,
 ) -> Response<Body> {
     bounded(websocket).on_upgrade(move |socket| async move {
         let _permit = permit;
-        let (mut sink, mut source) = socket.split();
+        let (mut sink, source) = socket.split();
+        let mut source = source.take_while(|message| std::future::ready(message.is_ok()));
         let sending = async move {
             let mut outgoing = std::pin::pin!(outgoing.ready_chunks(CHUNKS_MAX));
             while let Some(messages) = outgoing.next().await {
@@ -93,16 +104,24 @@ pub fn send_messages(
             timeout(stall, sink.send(close_message())).await.ok()?.ok()
         };
         // Reading also answers the client's pings.
-        let mut gone = std::pin::pin!(async { while let Some(Ok(_)) = source.next().await {} });
         let sent = tokio::select! {
             biased;
-            () = &mut gone => None,
+            () = discard(&mut source, Duration::MAX) => None,
             sent = sending => sent,
         };
         if sent.is_some() {
-            let _ = timeout(CLOSE_TIMEOUT, gone).await;
+            let closed = discard(&mut source, CLOSING_SILENCE_MAX);
+            shutdown.run_until_cancelled(closed).await;
         }
     })
+}
+
+/// Reads until the client closes, or sends nothing for `silence`.
+async fn discard(source: &mut (impl Stream + Unpin), silence: Duration) {
+    while timeout(silence, source.next())
+        .await
+        .is_ok_and(|read| read.is_some())
+    {}
 }
 
 /// Returns a normal close frame. Without a close code, clients assume that the connection broke.
@@ -162,36 +181,109 @@ impl Coding {
     }
 }
 
-/// Splits a WebSocket into chunks in both directions. It closes when every sender is dropped.
-pub(super) fn messages(socket: WebSocket, coding: Coding) -> (Outgoing, Incoming) {
-    let (mut sink, source) = socket.split();
-    let (outgoing, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
-    coracle_os::task::spawn(async move {
-        while let Some(chunk) = chunks.recv().await {
-            if sink.send(coding.encode(chunk)).await.is_err() {
-                return;
+/// A client's connection, as chunks in both directions.
+pub(super) struct Upgraded {
+    outgoing: Outgoing,
+    incoming: Incoming,
+    /// Writes the chunks, and closes its direction when every sender is dropped.
+    writing: JoinHandle<()>,
+    /// How long the client may then be silent without closing.
+    silence_max: Duration,
+}
+
+impl Upgraded {
+    /// Makes a chunk of each of a WebSocket's messages.
+    pub(super) fn messages(socket: WebSocket, coding: Coding) -> Self {
+        let (mut sink, source) = socket.split();
+        let (outgoing, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
+        let writing = coracle_os::task::spawn(async move {
+            while let Some(chunk) = chunks.recv().await {
+                if sink.send(coding.encode(chunk)).await.is_err() {
+                    return;
+                }
             }
-        }
-        let _ = sink.send(close_message()).await;
-        let _ = sink.close().await;
-    });
-    let incoming = source
-        .take_while(|message| std::future::ready(message.is_ok()))
-        .filter_map(move |message| {
-            std::future::ready(message.ok().and_then(|message| coding.decode(message)))
+            let _ = sink.send(close_message()).await;
+            let _ = sink.close().await;
         });
-    (outgoing, Box::pin(incoming))
+        let incoming = source
+            .take_while(|message| std::future::ready(message.is_ok()))
+            // A ping becomes an empty chunk, which shows that the client is still there.
+            .map(move |message| {
+                message
+                    .ok()
+                    .and_then(|it| coding.decode(it))
+                    .unwrap_or_default()
+            });
+        Self {
+            outgoing,
+            incoming: Box::pin(incoming),
+            writing,
+            silence_max: CLOSING_SILENCE_MAX,
+        }
+    }
+
+    fn bytes(connection: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
+        let (reader, mut writer) = tokio::io::split(connection);
+        let (outgoing, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
+        let writing = coracle_os::task::spawn(async move {
+            while let Some(chunk) = chunks.recv().await {
+                // TLS may otherwise keep the end of a chunk until the next one.
+                if writer.write_all(&chunk).await.is_err() || writer.flush().await.is_err() {
+                    return;
+                }
+            }
+            let _ = writer.shutdown().await;
+        });
+        let incoming = Box::pin(stream::unfold(reader, |mut reader| async move {
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+            match reader.read_buf(&mut chunk).await {
+                Ok(0) | Err(_) => None,
+                Ok(_) => Some((chunk.freeze(), reader)),
+            }
+        }));
+        Self {
+            outgoing,
+            incoming,
+            writing,
+            // This client sees the end of the stream.
+            silence_max: Duration::MAX,
+        }
+    }
+
+    /// Runs a session, and then waits until the client has closed or the member stops.
+    pub(super) async fn serve<Running: Future<Output = ()>>(
+        self,
+        _permit: StreamPermit,
+        shutdown: &CancellationToken,
+        run: impl FnOnce(Outgoing, Incoming) -> Running,
+    ) {
+        let source = Arc::new(Mutex::new(self.incoming.fuse()));
+        let incoming = || -> Incoming {
+            let source = Arc::clone(&source);
+            Box::pin(stream::poll_fn(move |cx| source.lock().poll_next_unpin(cx)))
+        };
+        run(self.outgoing, incoming()).await;
+        let mut rest = incoming();
+        let mut writing = self.writing;
+        let closed = async {
+            tokio::select! {
+                biased;
+                _ = &mut writing => discard(&mut rest, self.silence_max).await,
+                () = discard(&mut rest, Duration::MAX) => drop(writing.await),
+            }
+        };
+        shutdown.run_until_cancelled(closed).await;
+    }
 }
 
 /// Upgrades a connection to SPDY/3.1, using the first of these protocols that the client supports.
 pub(super) fn to_spdy<Run, Running>(
     parts: &Parts,
     protocols: &[&'static str],
-    shutdown: CancellationToken,
     run: Run,
 ) -> Result<Response<Body>, Status>
 where
-    Run: FnOnce(&'static str, Outgoing, Incoming) -> Running + Send + 'static,
+    Run: FnOnce(Upgraded) -> Running + Send + 'static,
     Running: Future<Output = ()> + Send,
 {
     let text = |name: &str| {
@@ -222,30 +314,10 @@ where
         )));
     };
     coracle_os::task::spawn(async move {
-        let connection = match upgrade.await {
-            Ok(connection) => TokioIo::new(connection),
-            Err(error) => return tracing::debug!(%error, "a connection was not upgraded"),
-        };
-        let (reader, mut writer) = tokio::io::split(connection);
-        let (outgoing, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
-        coracle_os::task::spawn(async move {
-            while let Some(chunk) = chunks.recv().await {
-                if writer.write_all(&chunk).await.is_err() {
-                    return;
-                }
-            }
-            let _ = writer.shutdown().await;
-        });
-        let incoming = Box::pin(stream::unfold(reader, |mut reader| async move {
-            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-            match reader.read_buf(&mut chunk).await {
-                Ok(0) | Err(_) => None,
-                Ok(_) => Some((chunk.freeze(), reader)),
-            }
-        }));
-        shutdown
-            .run_until_cancelled(run(protocol, outgoing, incoming))
-            .await;
+        match upgrade.await {
+            Ok(connection) => run(Upgraded::bytes(TokioIo::new(connection))).await,
+            Err(error) => tracing::debug!(%error, "a connection was not upgraded"),
+        }
     });
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -294,6 +366,30 @@ mod tests {
         assert_eq!(agreed("channel.k8s.io").await, Some("channel.k8s.io"));
         assert_eq!(agreed("").await, Some(""));
         assert_eq!(agreed("v6.channel.k8s.io").await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_may_go_on_sending_until_it_has_read_everything() {
+        let (mut client, server) = tokio::io::duplex(1_000);
+        let permit = Arc::new(());
+        let held = Some(Arc::clone(&permit) as _);
+        let serving = tokio::spawn(async move {
+            let run = |outgoing: Outgoing, _| async move {
+                outgoing.send("output".into()).await.unwrap();
+            };
+            let shutdown = CancellationToken::new();
+            Upgraded::bytes(server).serve(held, &shutdown, run).await;
+        });
+        for _ in 0..10 {
+            tokio::time::sleep(Duration::from_hours(1)).await;
+            client.write_all(&[0; 1_000]).await.unwrap();
+        }
+        let mut output = String::new();
+        client.read_to_string(&mut output).await.unwrap();
+        assert_eq!((&*output, Arc::strong_count(&permit)), ("output", 2));
+        drop(client);
+        serving.await.unwrap();
+        assert_eq!(Arc::strong_count(&permit), 1);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! `exec` and `attach` sessions, built on Docker's streams.
 
+mod output;
+
 use std::sync::Arc;
 
 use bollard::Docker;
@@ -14,9 +16,8 @@ use coracle_runtime::{
     ByteReader, ByteWriter, ContainerId, OpenError, Resize, Session, SessionExit, SessionKind,
     SessionSpec, TerminalSize,
 };
-use futures_util::stream::BoxStream;
-use futures_util::{StreamExt as _, TryStreamExt as _};
-use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
+use futures_util::StreamExt as _;
+use tokio::io::{DuplexStream, duplex};
 use tokio::sync::watch;
 use tokio_util::compat::{TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _};
 
@@ -26,10 +27,9 @@ use crate::shared::{Shared, State, Tracked};
 /// The size of the output buffer for a client, in bytes.
 const OUTPUT_BYTES: usize = 64 << 10;
 
-type Output = BoxStream<'static, Result<LogOutput, bollard::errors::Error>>;
 type Input = std::pin::Pin<Box<dyn tokio::io::AsyncWrite + Send>>;
 
-/// The target of a resize.
+/// The process of a session, as the Engine names it.
 #[derive(Clone, Debug)]
 enum Terminal {
     Exec(String),
@@ -192,7 +192,12 @@ fn join(
     *closed_signal = Some(is_over);
     let (stdout_writer, stdout) = duplex(OUTPUT_BYTES);
     let (stderr_writer, stderr) = duplex(OUTPUT_BYTES);
-    coracle_os::task::spawn(forward(output.boxed(), stdout_writer, stderr_writer, over));
+    let output = output.scan((), |(), chunk| std::future::ready(chunk.ok()));
+    let is_running = is_running(docker, terminal.clone());
+    coracle_os::task::spawn(async move {
+        output::forward(output.boxed(), is_running, stdout_writer, stderr_writer).await;
+        over.send_replace(true);
+    });
     let reader = |is_requested: bool, stream: DuplexStream| {
         is_requested.then(|| Box::pin(stream.compat()) as ByteReader)
     };
@@ -208,25 +213,22 @@ fn join(
     }
 }
 
-/// Copies output to its readers, discarding streams that have none.
-async fn forward(
-    output: Output,
-    mut stdout: DuplexStream,
-    mut stderr: DuplexStream,
-    over: watch::Sender<bool>,
-) {
-    let mut output = std::pin::pin!(output.into_stream());
-    while let Some(Ok(chunk)) = output.next().await {
-        let _ = match &chunk {
-            LogOutput::StdErr { message } => stderr.write_all(message).await,
-            LogOutput::StdOut { message } | LogOutput::Console { message } => {
-                stdout.write_all(message).await
-            }
-            LogOutput::StdIn { .. } => Ok(()),
-        };
-    }
-    drop((stdout, stderr));
-    over.send_replace(true);
+fn is_running(docker: &Docker, process: Terminal) -> output::IsRunning {
+    let docker = docker.clone();
+    Box::new(move || {
+        let docker = docker.clone();
+        let process = process.clone();
+        Box::pin(async move {
+            let running = match &process {
+                Terminal::Exec(id) => docker.inspect_exec(id).await.ok().and_then(|it| it.running),
+                Terminal::Container(id) => {
+                    let found = docker.inspect_container(id, None::<InspectContainerOptions>);
+                    found.await.ok().and_then(|it| it.state?.running)
+                }
+            };
+            running == Some(true)
+        })
+    })
 }
 
 fn resize(docker: &Docker, terminal: Terminal) -> Resize {
