@@ -16,6 +16,7 @@ tests! {
     guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp: [WasmTargets, Members(2)],
     a_guest_cannot_reach_the_machines_loopback: [WasmTargets],
     a_guest_cannot_reach_the_cloud_metadata_service: [WasmTargets, Namespaces, Program("curl"), Program("busybox")],
+    policies_hold_for_a_guest_at_the_machines_addresses: [Namespaces, Program("curl")],
     the_api_rejects_a_guest_without_a_token: [WasmTargets],
 }
 
@@ -175,6 +176,60 @@ fn a_guest_cannot_reach_the_machines_loopback() {
         let refused = http_get(&page, &format!("/fetch?{host}:{port}")).expect_err(host);
         assert!(refused.starts_with("HTTP/1.1 502 "), "{host}: {refused}");
         assert!(own.accept().is_err(), "{host} reached the host machine");
+    }
+}
+
+const INGRESS: &str = "
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: web}
+spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}
+";
+
+/// Admits the pods of its own namespace, and every client outside the cluster.
+const POLICY: &str = "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: own}
+spec:
+  podSelector: {}
+  ingress: [{from: [{podSelector: {}}, {ipBlock: {cidr: 0.0.0.0/0, except: [10.42.0.0/16]}}]}]
+";
+
+fn policies_hold_for_a_guest_at_the_machines_addresses() {
+    const SECOND_ADDRESS: &str = "192.0.2.1";
+    let hosts = Hosts::new(1);
+    let add = ["ip", "address", "add", SECOND_ADDRESS, "dev", "lo"];
+    hosts.exec(0, &add).ok();
+    let mut cluster = Cluster::not_started();
+    let program = hosts.on(0, &crate::harness::program(cluster.directory()));
+    cluster.run_program(program, &["up", "--listen", "0.0.0.0:6443"]);
+    let apply = |namespace: &str, objects: &[&str]| {
+        cluster.write("objects.yaml", &objects.join("---"));
+        let command = ["apply", "-n", namespace, "-f", "objects.yaml", "--wait"];
+        hosts.run_on(0, &cluster, &command).ok();
+    };
+    apply("default", &[&PAGE.replace("31872", "31873")]);
+    let vault = "{apiVersion: v1, kind: Namespace, metadata: {name: vault}}\n";
+    apply("vault", &[vault, POLICY, PAGE, INGRESS]);
+    let first = Hosts::address(0);
+    let ways = [&first, SECOND_ADDRESS].map(|host| [format!("{host}:31872"), format!("{host}:80")]);
+    let is_served = |url: &str| {
+        let page = hosts.exec(0, &["curl", "-s", "--max-time", "20", url]);
+        page.stdout.contains("Hello from").then_some(()).ok_or(page)
+    };
+    let by_guest = |way: &str| is_served(&format!("http://127.0.0.1:31873/fetch?{way}"));
+    eventually("the guest answers", || is_served("http://127.0.0.1:31873"));
+    for way in ways.iter().flatten() {
+        eventually("the machine is admitted", || is_served(way));
+        assert!(by_guest(way).is_err(), "the guest is admitted at {way}");
+    }
+    apply(
+        "vault",
+        &[&POLICY.replace("{podSelector: {}}", "{namespaceSelector: {}}")],
+    );
+    for way in ways.iter().flatten() {
+        eventually("the guest is admitted as a pod", || by_guest(way));
     }
 }
 

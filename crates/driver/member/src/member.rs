@@ -378,6 +378,7 @@ impl Process {
             addresses: Addresses::default(),
             buffers: coracle_network::ServiceBuffers::new(self.nodes.budgets.spare_memory()),
             exposure: Arc::default(),
+            entrances: Arc::clone(&self.open_ports.entrances),
             traffic: Arc::clone(&self.traffic),
             tracer: self.tracer.clone(),
             lookup_threads: coracle_network::dialer::lookup_threads(&self.nodes.budgets),

@@ -30,6 +30,7 @@ mod balancer;
 mod callee;
 mod datagrams;
 mod endpoints;
+pub(crate) mod entrances;
 mod faults;
 mod guests;
 mod handover;
@@ -46,6 +47,7 @@ mod outside;
     expect(dead_code, reason = "only the host network lists openings")
 )]
 mod policy;
+pub(crate) mod protocol;
 mod requests;
 
 pub use addresses::Addresses;
@@ -57,6 +59,7 @@ pub(crate) use endpoints::{
     Endpoint, Published, Service, external_name, published, published_in, ready_on, service,
     service_at, service_port,
 };
+pub use entrances::Entrances;
 pub use faults::{connect_for_call, container_started};
 use guests::plain;
 pub use guests::{datagrams_from_pod, resolve};
@@ -80,6 +83,7 @@ pub(crate) use policy::openings;
 #[cfg(target_os = "linux")]
 pub(crate) use policy::pods_in;
 pub(crate) use policy::{End, is_within};
+pub use protocol::Protocol;
 pub(crate) use requests::{Connection, EndpointKey, Taken, connect_for_request};
 
 /// How long a connection waits for new endpoints when all known ones refuse it. A terminating pod
@@ -95,15 +99,6 @@ const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 /// The [`ServicePort::peer`] of the API server.
 const API_SERVER: &str = "apiserver";
-
-/// The transport protocol of a port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-pub enum Protocol {
-    /// A stream of bytes.
-    Tcp,
-    /// Datagrams.
-    Udp,
-}
 
 /// How a client reaches a Service, which determines the traffic policy that applies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -311,14 +306,11 @@ pub fn dial_from_pod<'a>(
                     match endpoints::service_outside(plane, &view, address, port, Protocol::Tcp) {
                         Some(key) => dial_service(plane, service_via(key, Via::Anyhow)).await,
                         None => {
-                            dial_address(
-                                plane,
-                                &end,
-                                (address, port).into(),
-                                Protocol::Tcp,
-                                source(plane, &end),
-                            )
-                            .await
+                            let to = (address, port).into();
+                            if let Some(entrance) = entrances::at(plane, to, Protocol::Tcp) {
+                                return entrance.dial(plane, from).await;
+                            }
+                            dial_address(plane, &end, to, Protocol::Tcp, source(plane, &end)).await
                         }
                     }
                 }
@@ -802,6 +794,9 @@ fn permit_endpoint(
     to: &Endpoint,
     protocol: Protocol,
 ) -> Result<(), OpenError> {
+    if !matches!(&to.pod, Some((node, _)) if is_member_node(plane, node)) {
+        entrances::refuse_as_endpoint(plane, to.endpoint_key(), protocol)?;
+    }
     // A hand-written EndpointSlice may name a pod of another cluster.
     let own_pod = to
         .pod

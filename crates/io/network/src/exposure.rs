@@ -153,6 +153,11 @@ impl Exposure {
         Drain::new(self.holding.subscribe(), own)
     }
 
+    /// Like [`Self::drain_of`], for a connection that does not depend on the machine's addresses.
+    pub(crate) fn no_drain(&self) -> Drain {
+        Drain::new(self.holding.subscribe(), None)
+    }
+
     /// Waits for the drain, and makes a listener ignore new clients of the shared address.
     pub async fn follow_drain(&self, listener: &TcpListener) {
         let address = drain::drained_address(self.holding.subscribe()).await;

@@ -27,6 +27,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
+use crate::dialer::Protocol;
+use crate::dialer::entrances::{Behind, Entrance};
 use crate::reporter::Reporter;
 use crate::services::bind::closed_port;
 use crate::services::{OpenPorts, RETRY_AFTER};
@@ -132,12 +134,14 @@ pub fn serve(
 /// The result of the last attempt to open a listener.
 struct Socket {
     listener: Listener,
-    closes: Option<DropGuard>,
+    entrance: Arc<Entrance>,
+    /// Also ends the connections of guests, which need no open socket.
+    closes: DropGuard,
 }
 
 impl Socket {
     fn is_open(&self) -> bool {
-        self.closes.is_some()
+        self.entrance.is_open
     }
 }
 
@@ -248,29 +252,38 @@ impl Ingresses {
     async fn open(&mut self, view: &View, ingresses: &[ObjectKey], is_leader: bool) {
         for (is_tls, address) in [(false, self.options.http), (true, self.options.https)] {
             let Some(address) = address else { continue };
-            let slot = self.open.get(&is_tls);
-            if slot.is_some_and(Socket::is_open) {
+            if self.open.get(&is_tls).is_some_and(Socket::is_open) {
                 continue;
             }
-            let is_new = slot.is_none();
+            // Its entrance stays listed until the new one is.
+            let earlier = self.open.remove(&is_tls);
+            let is_new = earlier.is_none();
+            let (closes, _entrance) = earlier.map(|it| (it.closes, it.entrance)).unzip();
+            let shutdown = &self.shared.proxy.plane.shutdown;
+            let closes = closes.unwrap_or_else(|| shutdown.child_token().drop_guard());
             let mut listener = Listener {
                 address,
                 is_tls,
                 error: None,
             };
-            let closes = match self.ports.binder.tcp(address).await {
-                Ok(bound) => {
-                    listener.address = bound.local_addr().unwrap_or(address);
-                    let closed = self.shared.proxy.plane.shutdown.child_token();
-                    let acceptor = is_tls.then(|| self.acceptor.clone());
-                    coracle_os::task::spawn(listen::serve(
-                        Arc::clone(&self.shared),
-                        bound,
-                        acceptor,
-                        closed.clone(),
-                    ));
-                    Some(closed.drop_guard())
-                }
+            let bound = self.ports.binder.tcp(address).await;
+            if let Ok(bound) = &bound {
+                listener.address = bound.local_addr().unwrap_or(address);
+            }
+            let port = listen::Port {
+                shared: Arc::clone(&self.shared),
+                number: listener.address.port(),
+                acceptor: is_tls.then(|| self.acceptor.clone()),
+                closed: closes.token().clone(),
+            };
+            let entrance = self.ports.entrances.add(Entrance {
+                address: listener.address,
+                protocol: Protocol::Tcp,
+                is_open: bound.is_ok(),
+                behind: Behind::Ingress(Box::new(listen::ForGuests::new(port.clone()))),
+            });
+            match bound {
+                Ok(bound) => drop(coracle_os::task::spawn(listen::serve(port, bound))),
                 Err(error) => {
                     let attempt = format!("listen for Ingresses on {address}");
                     let closed = closed_port("FailedToListen", &attempt, address.port(), &error);
@@ -282,10 +295,14 @@ impl Ingresses {
                         }
                     }
                     listener.error = Some(closed);
-                    None
                 }
+            }
+            let socket = Socket {
+                listener,
+                entrance,
+                closes,
             };
-            self.open.insert(is_tls, Socket { listener, closes });
+            self.open.insert(is_tls, socket);
         }
     }
 

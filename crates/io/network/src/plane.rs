@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Range;
 use crate::ServiceBuffers;
-use crate::dialer::{Addresses, Balancer, PodPort};
+use crate::dialer::{Addresses, Balancer, Entrances, PodPort};
 use crate::exposure::Exposure;
 use crate::faults::NetworkFaults;
 use crate::scale_to_zero::Scaler;
@@ -56,6 +56,8 @@ pub struct DataPlane {
     pub addresses: Addresses,
     /// Which clients the published ports serve.
     pub exposure: Arc<Exposure>,
+    /// The ports that the members of this process publish.
+    pub entrances: Arc<Entrances>,
     /// The counters of connections to Services.
     pub traffic: Arc<Traffic>,
     /// Starts the spans of the Ingress. `None` if tracing is off.

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::DropGuard;
 
 use crate::dialer::Protocol;
+use crate::dialer::entrances::{Behind, Entrance, Entrances};
 use crate::reporter::Reporter;
 use crate::reserved::ReservedPorts;
 use crate::{DataPlane, ListenPolicy};
@@ -73,6 +74,8 @@ pub struct OpenPorts {
     services: Mutex<Vec<Weak<Open>>>,
     pub(crate) listeners: watch::Sender<Listeners>,
     pub(crate) binder: bind::Binder,
+    /// What the ports lead to, for the guests of all those members.
+    pub entrances: Arc<Entrances>,
 }
 
 impl OpenPorts {
@@ -121,6 +124,7 @@ struct Open {
 struct Slot {
     behind: PortTarget,
     open: Result<Arc<Open>, ClosedPort>,
+    _entrance: Option<Arc<Entrance>>,
 }
 
 /// Returns how many ports Services may open. Each uses a file descriptor, and most descriptors are
@@ -237,7 +241,18 @@ impl Ports {
                 opened = self.open(host_port, &behind).await;
             }
             let open = opened.map_err(|error| failed(host_port, behind.purpose, &error));
-            self.slots.insert(host_port, Slot { behind, open });
+            let entrance = behind_of(&behind).map(|behind| Entrance {
+                address: SocketAddr::new(host_port.address, host_port.port),
+                protocol: host_port.protocol,
+                is_open: open.is_ok(),
+                behind,
+            });
+            let slot = Slot {
+                behind,
+                open,
+                _entrance: entrance.map(|entrance| self.open.entrances.add(entrance)),
+            };
+            self.slots.insert(host_port, slot);
         }
         let mut closed = BTreeMap::<ObjectKey, Vec<ClosedPort>>::new();
         let mut add = |service, port| closed.entry(service).or_default().push(port);
@@ -318,6 +333,16 @@ impl Ports {
             host_port,
             _closes: closed.drop_guard(),
         }))
+    }
+}
+
+/// Returns where a port leads the cluster's own guests. The Dialer knows external addresses anyway.
+fn behind_of(target: &PortTarget) -> Option<Behind> {
+    let service = target.service.clone();
+    match target.purpose {
+        Purpose::NodePort => Some(Behind::NodePort(service, target.port)),
+        Purpose::LoadBalancer => Some(Behind::LoadBalancer(service, target.port)),
+        Purpose::Health | Purpose::ExternalAddress => None,
     }
 }
 

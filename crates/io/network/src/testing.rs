@@ -172,6 +172,7 @@ pub(crate) fn plane(
         buffers: crate::ServiceBuffers::default(),
         lookup_threads: crate::dialer::lookup_threads(&Budgets::default()),
         exposure: Arc::default(),
+        entrances: Arc::default(),
         traffic: Arc::default(),
         tracer: None,
         scaler: crate::scale_to_zero::Scaler::default(),

@@ -74,7 +74,7 @@ impl Addresses {
         self.is_node_where(view, address, |node| *node.name == *own || !is_worker(node))
     }
 
-    fn is_node_where(
+    pub(super) fn is_node_where(
         &self,
         view: &View,
         address: IpAddr,

@@ -13,8 +13,8 @@ use super::lookups::lookup;
 use super::names::Name;
 use super::outside::isolated_name;
 use super::{
-    End, PodPort, Protocol, Resolved, ServicePort, Via, dial_pod, endpoints, node_of, own_address,
-    resolve_name,
+    End, PodPort, Protocol, Resolved, ServicePort, Via, dial_pod, endpoints, entrances, node_of,
+    own_address, resolve_name,
 };
 use crate::DataPlane;
 
@@ -67,7 +67,9 @@ pub fn datagrams_from_pod<'a>(
             None => {
                 match endpoints::service_outside(plane, &view, to.ip(), to.port(), Protocol::Udp) {
                     Some(key) => service(key, Via::Anyhow),
-                    None => Resolved::Address(to, end.clone()),
+                    None => entrances::at(plane, to, Protocol::Udp)
+                        .and_then(|entrance| entrance.service_port(from))
+                        .map_or_else(|| Resolved::Address(to, end.clone()), Resolved::Service),
                 }
             }
         };

@@ -13,7 +13,8 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use super::lookups::lookup;
 use super::names::Name;
 use super::{
-    End, Protocol, Resolved, ServicePort, dial_resolved, endpoints, permit, pod_with, resolve_name,
+    End, Protocol, Resolved, ServicePort, dial_resolved, endpoints, entrances, permit, pod_with,
+    resolve_name,
 };
 use crate::DataPlane;
 
@@ -31,13 +32,18 @@ pub(crate) enum OutsideError {
     /// The cluster is isolated.
     #[error(transparent)]
     Isolated(OpenError),
+    /// The server is a port that the cluster publishes, and connecting to what is behind it failed.
+    #[error(transparent)]
+    Inside(OpenError),
 }
 
 impl From<OutsideError> for OpenError {
     fn from(error: OutsideError) -> Self {
         match error {
             OutsideError::Connect(error) => Self::new(kind_of(&error), error.to_string()),
-            OutsideError::Policy(error) | OutsideError::Isolated(error) => error,
+            OutsideError::Policy(error)
+            | OutsideError::Isolated(error)
+            | OutsideError::Inside(error) => error,
         }
     }
 }
@@ -107,7 +113,7 @@ fn is_cluster_address(plane: &DataPlane, view: &View, address: IpAddr) -> bool {
 
 /// Connects to an external server that a tenant chose.
 pub(crate) async fn dial_outside(
-    plane: &DataPlane,
+    plane: &Arc<DataPlane>,
     from: &End,
     host: &str,
     port: u16,
@@ -123,6 +129,15 @@ pub(crate) async fn dial_outside(
     }
     let lookup = Box::pin(lookup(plane, from, host, port));
     let route = Route::resolve_by(lookup, host, port, scheme, AddressScope::Tenant).await?;
+    let entrance_at = |to: &SocketAddr| entrances::at(plane, *to, Protocol::Tcp);
+    if let End::Pod(pod) = from
+        && let Some(entrance) = route.addresses().iter().find_map(entrance_at)
+    {
+        return entrance
+            .dial(plane, pod)
+            .await
+            .map_err(OutsideError::Inside);
+    }
     // Network policies match addresses, so they can only be checked after the name is resolved.
     let route = route.restrict(check_policies);
     let stream = route.map_err(OutsideError::Policy)?.connect().await?;

@@ -16,7 +16,8 @@ use coracle_store::View;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Protocol, RangeOfNode};
+use super::objects::RangeOfNode;
+use super::protocol::Protocol;
 
 /// One end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]

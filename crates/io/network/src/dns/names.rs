@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use coracle_api::ObjectKey;
 use coracle_api::resources::SERVICES;
 
-use crate::dialer::Protocol;
+use crate::dialer::protocol::Protocol;
 
 /// The domain of the cluster's names.
 pub(crate) const CLUSTER_DOMAIN: &str = "cluster.local";

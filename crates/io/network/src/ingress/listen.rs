@@ -2,25 +2,32 @@
 //! connections.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::Uid;
 use coracle_http::body::{WakeOnEnd, boxed};
 use coracle_runtime::budget::Owner;
+use coracle_runtime::{ByteStream, OpenError};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use tokio::io::DuplexStream;
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::Shared;
 use super::proxy::{Client, Switched};
+use crate::dialer::entrances::GuestListener;
 use crate::exposure::Drain;
 use crate::{accept, discard_unread};
 
@@ -34,49 +41,92 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// How long requests in flight may take to finish after the listener closes.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The bytes that a guest's connection buffers in each direction.
+const GUEST_BUFFER_BYTES: usize = 32 << 10;
 
-/// A client's connection. With one type for both kinds, hyper's servers are compiled only once.
-type Stream = Either<accept::Connection, TlsStream<accept::Connection>>;
+/// A connection from the machine's network, or from a guest of this process.
+type Transport = Either<accept::Connection, DuplexStream>;
+/// A client's connection. With one type for all kinds, hyper's servers are compiled only once.
+type Stream = Either<Transport, TlsStream<Transport>>;
 
-/// Accepts connections until `closed` is canceled, using TLS if there is an acceptor.
-pub(super) async fn serve(
-    shared: Arc<Shared>,
-    listener: TcpListener,
-    acceptor: Option<TlsAcceptor>,
-    closed: CancellationToken,
-) {
-    let Ok(own) = listener.local_addr() else {
-        return;
-    };
-    let serve = |stream, from| {
-        let shared = Arc::clone(&shared);
-        let acceptor = acceptor.clone();
-        let closed = closed.clone();
-        async move { connection(&shared, stream, from, own.port(), acceptor, &closed).await }
+/// One of the Ingress's ports, which serves until `closed` is canceled.
+#[derive(Clone)]
+pub(super) struct Port {
+    pub(super) shared: Arc<Shared>,
+    pub(super) number: u16,
+    /// `None` for plain HTTP.
+    pub(super) acceptor: Option<TlsAcceptor>,
+    pub(super) closed: CancellationToken,
+}
+
+impl Port {
+    fn client(&self, address: IpAddr, pod: Option<Uid>) -> Client {
+        Client {
+            address: address.to_canonical(),
+            pod,
+            port: self.number,
+            is_https: self.acceptor.is_some(),
+        }
+    }
+}
+
+/// Serves the guests that connect to a port at a member's address.
+pub(super) struct ForGuests {
+    port: Port,
+    slots: Arc<Semaphore>,
+}
+
+impl ForGuests {
+    pub(super) fn new(port: Port) -> Self {
+        let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        Self { port, slots }
+    }
+}
+
+impl fmt::Debug for ForGuests {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ForGuests")
+            .field("port", &self.port.number)
+            .finish_non_exhaustive()
+    }
+}
+
+impl GuestListener for ForGuests {
+    fn connect(&self, pod: &Uid, address: IpAddr) -> Result<ByteStream, OpenError> {
+        let slot = Arc::clone(&self.slots).try_acquire_owned().map_err(|_| {
+            OpenError::refused("connect: connection refused: the Ingress has too many connections")
+        })?;
+        let (guest, ours) = tokio::io::duplex(GUEST_BUFFER_BYTES);
+        let port = self.port.clone();
+        let client = port.client(address, Some(pod.clone()));
+        let drain = port.shared.proxy.plane.exposure.no_drain();
+        coracle_os::task::spawn(async move {
+            let _slot = slot;
+            connection(&port, Either::Right(ours), client, &drain).await;
+        });
+        Ok(Box::pin(guest.compat()))
+    }
+}
+
+/// Accepts the clients in the machine's network.
+pub(super) async fn serve(port: Port, listener: TcpListener) {
+    let exposure = &port.shared.proxy.plane.exposure;
+    let serve = |stream: accept::Connection, from: SocketAddr| {
+        let _ = stream.socket().set_nodelay(true);
+        let drain = exposure.drain_of(stream.socket());
+        let client = port.client(from.ip(), None);
+        let port = port.clone();
+        async move { connection(&port, Either::Left(stream), client, &drain).await }
     };
     let owner = Owner::new("listener", "", "ingress");
-    let exposure = &shared.proxy.plane.exposure;
     exposure
-        .accept(&listener, CONNECTIONS_MAX, owner, &closed, serve)
+        .accept(&listener, CONNECTIONS_MAX, owner, &port.closed, serve)
         .await;
 }
 
-async fn connection(
-    shared: &Arc<Shared>,
-    stream: accept::Connection,
-    from: SocketAddr,
-    port: u16,
-    acceptor: Option<TlsAcceptor>,
-    closed: &CancellationToken,
-) {
-    let _ = stream.socket().set_nodelay(true);
-    let client = Client {
-        address: from.ip().to_canonical(),
-        port,
-        is_https: acceptor.is_some(),
-    };
-    let drain = shared.proxy.plane.exposure.drain_of(stream.socket());
-    let stream = match acceptor {
+async fn connection(port: &Port, stream: Transport, client: Client, drain: &Drain) {
+    let from = client.address;
+    let stream = match &port.acceptor {
         None => Either::Left(stream),
         Some(acceptor) => {
             match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
@@ -93,7 +143,7 @@ async fn connection(
     tokio::select! {
         biased;
         () = drain.requests_expired() => {}
-        () = requests(shared, stream, client, closed, &drain) => {}
+        () = requests(&port.shared, stream, client, &port.closed, drain) => {}
     }
 }
 
@@ -115,6 +165,7 @@ async fn requests(
         drain.note_request();
         let shared = Arc::clone(shared);
         let switched = switched.clone();
+        let client = client.clone();
         discard_unread(request, move |request| async move {
             let routes = shared.routes();
             let request = request.map(|body| boxed(WakeOnEnd::new(body)));

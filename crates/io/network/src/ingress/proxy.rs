@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_api::Uid;
 use coracle_http::body::boxed;
 use coracle_http::buffers::Disconnect;
 use coracle_http::headers::{
@@ -32,7 +33,7 @@ use super::trusted::TrustedProxies;
 use super::upload::{Upload, UploadGuard};
 use crate::DataPlane;
 use crate::copy::copy_upgraded;
-use crate::dialer::{self, EndpointKey, Protocol, ServicePort, Taken, Via};
+use crate::dialer::{self, End, EndpointKey, Protocol, ServicePort, Taken, Via};
 use crate::traffic::Open;
 use crate::unread::is_grpc;
 
@@ -54,9 +55,11 @@ pub(super) struct Proxy {
 }
 
 /// A client, and the listener that it connected to.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Client {
     pub(super) address: IpAddr,
+    /// The pod of a guest of this process. Any other client is known only by its address.
+    pub(super) pod: Option<Uid>,
     /// The port of the listener.
     pub(super) port: u16,
     pub(super) is_https: bool,
@@ -66,7 +69,7 @@ impl Client {
     /// Returns the client for which this one forwards a request if it is a trusted proxy, and
     /// otherwise itself.
     fn original(
-        self,
+        &self,
         trusted: &TrustedProxies,
         headers: &HeaderMap,
         host: &str,
@@ -78,7 +81,10 @@ impl Client {
             ));
         };
         let Some(is_https) = trusted.is_https(self.address, headers) else {
-            return Ok(Self { address, ..self });
+            return Ok(Self {
+                address,
+                ..self.clone()
+            });
         };
         // Most proxies pass a client's `X-Forwarded-Port` on unchecked.
         let port = host
@@ -86,6 +92,7 @@ impl Client {
             .and_then(|(_, port)| port.parse().ok());
         Ok(Self {
             address,
+            pod: self.pod.clone(),
             port: port.unwrap_or(if is_https { 443 } else { 80 }),
             is_https,
         })
@@ -180,7 +187,7 @@ impl Proxy {
         }
         // The backend must see the same path that the rules matched.
         *request.uri_mut() = path.into();
-        let (to, speaks_http2) = service_port(&self.plane, target, peer.address, client.address)?;
+        let (to, speaks_http2) = service_port(&self.plane, target, &peer, client.address)?;
         // After a switch to HTTP/2 the client could ask for any path, and no rule would see it.
         let is_h2c = |protocols: &HeaderValue| {
             protocols
@@ -200,7 +207,7 @@ impl Proxy {
         };
         buffer_short(&mut request).await?;
         let (mut response, open) = self
-            .exchange(&backend, forwarded(request, client, &host, upgrade)?)
+            .exchange(&backend, forwarded(request, &client, &host, upgrade)?)
             .await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let ours = hyper::upgrade::on(&mut response);
@@ -489,7 +496,7 @@ fn host_of<B>(request: &Request<B>) -> Option<String> {
 fn service_port(
     plane: &DataPlane,
     target: &Target,
-    peer: IpAddr,
+    peer: &Client,
     client: IpAddr,
 ) -> Result<(ServicePort, bool), Refusal> {
     let unavailable = |reason: String| (StatusCode::SERVICE_UNAVAILABLE, reason);
@@ -512,7 +519,10 @@ fn service_port(
         ))
     })?;
     // Policies apply to the connection, so that no header can pose as a pod or a node.
-    let from = dialer::end_at(plane, &view, peer);
+    let from = match &peer.pod {
+        Some(pod) => End::Pod(pod.clone()),
+        None => dialer::end_at(plane, &view, peer.address),
+    };
     let is_http2 =
         app_protocol(&view, &service, port).is_some_and(|name| HTTP2_PROTOCOLS.contains(&&*name));
     Ok((
@@ -532,7 +542,7 @@ fn service_port(
 /// sent, which cannot be trusted.
 fn forwarded<B>(
     request: Request<B>,
-    client: Client,
+    client: &Client,
     host: &str,
     upgrade: Option<HeaderValue>,
 ) -> Result<Request<B>, Refusal> {
@@ -585,6 +595,7 @@ mod tests {
     fn client() -> Client {
         Client {
             address: "192.0.2.9".parse().unwrap(),
+            pod: None,
             port: 443,
             is_https: true,
         }
@@ -602,7 +613,7 @@ mod tests {
             .body(())
             .unwrap();
         assert_eq!(host_of(&request).as_deref(), Some("shop.example"));
-        let request = forwarded(request, client(), "shop.example", None).unwrap();
+        let request = forwarded(request, &client(), "shop.example", None).unwrap();
         assert_eq!(request.uri(), "/a?b=c");
         let headers = request.headers();
         for (name, value) in [
@@ -659,7 +670,7 @@ mod tests {
         let request = request.header("upgrade", "websocket").body(()).unwrap();
         let upgrade = requested_upgrade(request.headers());
         assert_eq!(upgrade, Some(HeaderValue::from_static("websocket")));
-        let request = forwarded(request, client(), "h:80", upgrade).unwrap();
+        let request = forwarded(request, &client(), "h:80", upgrade).unwrap();
         assert_eq!(
             (
                 &request.headers()["connection"],

@@ -167,6 +167,7 @@ impl Site {
     async fn ask(&self, from: &str, request: http::request::Builder, body: HttpBody) -> String {
         let client = Client {
             address: from.parse().unwrap(),
+            pod: None,
             port: 80,
             is_https: false,
         };
@@ -217,6 +218,7 @@ async fn a_response_that_is_not_read_keeps_its_services_memory_until_its_client_
     }));
     let client = Client {
         address: [192, 0, 2, 1].into(),
+        pod: None,
         port: 80,
         is_https: false,
     };
@@ -228,7 +230,9 @@ async fn a_response_that_is_not_read_keeps_its_services_memory_until_its_client_
         };
         let request = Request::get("/").header("host", "shop.example");
         let request = request.body(full_body("")).unwrap();
-        let response = site.proxy.respond(&site.routes, client, &switched, request);
+        let response = site
+            .proxy
+            .respond(&site.routes, client.clone(), &switched, request);
         let unread = response.await.into_body().frame().await;
         tokio::spawn(async move {
             switched.closed.cancelled().await;
