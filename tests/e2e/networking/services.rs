@@ -359,6 +359,9 @@ spec:
         "{shown}"
     );
     let (plain, resolve) = url("http", HTTP, "/");
+    let page = curl(&["--resolve", &resolve, &plain]);
+    assert!(page.ends_with("308 1.1"), "{page}");
+    cluster.kubectl("annotate ingress shop nginx.ingress.kubernetes.io/ssl-redirect=false");
     let page = eventually("the Ingress answers", || {
         let page = curl(&["--resolve", &resolve, &plain]);
         if page.ends_with("200 1.1") {

@@ -1,5 +1,5 @@
-//! The annotations of other Ingress controllers. Coracle honors a few and reports the rest. It does
-//! not serve an Ingress with a security annotation that it cannot enforce.
+//! The annotations of other Ingress controllers. Coracle honors a few, and ignores those that are
+//! known to be harmless. Any other may decide who sees what, so its Ingress is not served.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,42 +32,79 @@ const CONTROLLERS: [&str; 18] = [
     "bunkerweb",
     "tailscale",
 ];
-/// A controller's annotation may protect a site if it has one of these words. Snippets, middlewares
-/// and plugins can hold any rule.
-const PROTECTING: [&str; 33] = [
-    "auth",
-    "whitelist",
-    "allowlist",
-    "allow-list",
-    "blacklist",
-    "blocklist",
-    "deny",
-    "block-",
-    "source-range",
-    "cidr",
-    "access-control",
-    "acl",
-    "restrict",
-    "private",
-    "passthrough",
-    "jwt",
-    "oidc",
-    "saml",
-    "mtls",
-    "client-ca",
-    "client-cert",
-    "verify-client",
-    "tls.options",
-    "security",
-    "waf",
-    "protect",
-    "firewall",
-    "policies",
-    "snippet",
-    "middleware",
-    "plugin",
-    "filter",
-    "predicate",
+/// The names of annotations that only tune a controller, or add to what it sends. Without them,
+/// no visitor reaches anything that the rules would otherwise keep from them.
+const HARMLESS: [&str; 55] = [
+    // Sizes and buffers
+    "proxy-body-size",
+    "client-max-body-size",
+    "client-body-buffer-size",
+    "proxy-buffering",
+    "proxy-buffers",
+    "proxy-buffers-number",
+    "proxy-buffer-size",
+    "proxy-busy-buffers-size",
+    "proxy-max-temp-file-size",
+    "proxy-request-buffering",
+    // Connections to backends
+    "proxy-http-version",
+    "proxy-next-upstream",
+    "proxy-next-upstream-tries",
+    "connection-proxy-header",
+    "service-upstream",
+    "keepalive",
+    "websocket-services",
+    "websocket-routes",
+    "preserve-host",
+    // The choice among the pods of one Service
+    "load-balance",
+    "lb-method",
+    "upstream-hash-by",
+    "affinity",
+    "affinity-mode",
+    "session-cookie-name",
+    "session-cookie-path",
+    "session-cookie-expires",
+    "session-cookie-max-age",
+    "session-cookie-samesite",
+    "session-cookie-secure",
+    "session-cookie-hash",
+    "session-cookie-change-on-failure",
+    // Without CORS, browsers allow less.
+    "enable-cors",
+    "cors-allow-origin",
+    "cors-allow-methods",
+    "cors-allow-headers",
+    "cors-allow-credentials",
+    "cors-expose-headers",
+    "cors-max-age",
+    // Logs and traces
+    "enable-access-log",
+    "enable-rewrite-log",
+    "enable-opentelemetry",
+    "enable-opentracing",
+    // A path that is an expression has an Event of its own.
+    "use-regex",
+    "preserve-trailing-slash",
+    "http2-push-preload",
+    // What cloud controllers set up, and the state that they record
+    "target-type",
+    "certificate-arn",
+    "healthcheck-path",
+    "backends",
+    "forwarding-rule",
+    "https-forwarding-rule",
+    "target-proxy",
+    "https-target-proxy",
+    "url-map",
+];
+/// The names of annotations that send requests elsewhere, and are known to protect nothing else.
+const REROUTING: [&str; 5] = [
+    "rewrite-target",
+    "app-root",
+    "permanent-redirect",
+    "temporal-redirect",
+    "upstream-vhost",
 ];
 /// The security annotations that apply to a whole host, including its other Ingresses.
 const PROTECTING_HOST: [&str; 6] = [
@@ -83,17 +120,30 @@ const RANGES_MAX: usize = 1000;
 /// The maximum number of annotations that one Event lists.
 const NAMED_MAX: usize = 10;
 
+/// What happens to a request without TLS. Of several annotations, the last variant wins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PlainHttp {
+    #[default]
+    RedirectedIfCertified,
+    Served,
+    Redirected,
+}
+
 /// The effect of an Ingress's annotations on its requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     /// The Ingress requires something that Coracle cannot provide, so it must not be served.
     pub(crate) is_closed: bool,
+    /// What closes it may be a protection, whose paths must not fall to other rules either.
+    may_protect: bool,
     /// The other Ingresses of the same hosts must not be served either.
     pub(crate) closes_hosts: bool,
     /// A client must be in a range of each list.
     allowed: Vec<Vec<String>>,
     denied: Vec<String>,
-    pub(crate) needs_https: bool,
+    pub(crate) plain_http: PlainHttp,
+    /// The Ingress is meant for only some of the visitors of another one, so it gets none.
+    pub(super) is_canary: bool,
     /// The Ingress restricts access, and ingress-nginx would match its paths as case-insensitive
     /// regular expressions that may end anywhere.
     pub(super) protects_expressions: bool,
@@ -102,14 +152,17 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Reads the annotations. Also returns the reason and the message of each Event.
+    /// Reads the annotations of an Ingress with these paths. Also returns the reason and the message
+    /// of each Event.
     pub(super) fn of(
         annotations: &BTreeMap<String, String>,
         has_tls: bool,
+        paths: &[&str],
     ) -> (Self, Vec<(&'static str, String)>) {
         let mut options = Self::default();
         let mut faults = Vec::new();
-        let mut protecting = Vec::new();
+        let mut unknown = Vec::new();
+        let mut rerouting = Vec::new();
         let mut ignored = Vec::new();
         for (key, value) in annotations {
             let lower = key.to_lowercase();
@@ -118,19 +171,15 @@ impl Options {
                 continue;
             };
             let is = |word: &str| value.eq_ignore_ascii_case(word);
-            let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
-            // Pomerium asks for a login by default, and the value `internal` chooses a private
-            // listener.
-            let protects = has(&PROTECTING) && !value.is_empty() && !is("false")
-                || prefix.contains("pomerium")
-                || is("internal");
+            let is_nginx = NGINX.contains(&prefix);
+            let known = if is_nginx { name } else { &lower };
             options.protects_expressions |=
                 name == "rewrite-target" || name == "use-regex" && is("true");
-            match if NGINX.contains(&prefix) {
-                name
-            } else {
-                &lower
-            } {
+            if let Some(plain_http) = plain_http(known, value, has_tls) {
+                options.plain_http = options.plain_http.max(plain_http);
+                continue;
+            }
+            match known {
                 "whitelist-source-range" | "allowlist-source-range" | "denylist-source-range"
                     if !value.is_empty() =>
                 {
@@ -140,6 +189,7 @@ impl Options {
                         Err(cause) => {
                             // Fail closed, because ignoring a malformed list could expose the site.
                             options.is_closed = true;
+                            options.may_protect = true;
                             faults.push((
                                 "AnnotationInvalid",
                                 format!("annotation {key}: {cause}; requests get 503"),
@@ -147,47 +197,40 @@ impl Options {
                         }
                     }
                 }
-                "ssl-redirect" | "force-ssl-redirect" if is("true") || is("false") => {
-                    options.needs_https |= is("true") && (has_tls || name.starts_with("force"));
-                }
-                "kubernetes.io/ingress.allow-http" => options.needs_https |= is("false"),
-                "konghq.com/protocols" if is("https") => options.needs_https = true,
-                "ingress.cilium.io/force-https" if is("enabled") || is("true") => {
-                    options.needs_https = true;
-                }
-                "traefik.ingress.kubernetes.io/router.entrypoints" if is("websecure") => {
-                    options.needs_https = true;
-                }
                 "backend-protocol" if is("HTTP") || is("GRPC") => options.is_http2 |= is("GRPC"),
                 "backend-protocol" => {
                     options.is_closed = true;
                     let cause = "Coracle speaks only HTTP and GRPC to backends, without TLS; requests get 503";
                     faults.push(("BackendNotSupported", format!("annotation {key}: {cause}")));
                 }
+                "canary" if !is("false") => options.is_canary = true,
+                // ingress-nginx does not rewrite a path that equals the target.
+                "rewrite-target" if paths.iter().all(|path| *path == value) => {}
                 _ if !CONTROLLERS.iter().any(|word| prefix.contains(word)) => {}
-                _ if protects => {
-                    options.is_closed = true;
-                    options.closes_hosts |= has(&PROTECTING_HOST);
-                    protecting.push(key.as_str());
+                // With other controllers, `false` can be a restriction too.
+                _ if is_nginx
+                    && (value.is_empty() || is("false") || name.starts_with("canary-")) =>
+                {
+                    ignored.push(key.as_str());
                 }
-                _ => ignored.push(key.as_str()),
+                // Pomerium asks for a login by default.
+                _ if is_harmless(name) && !prefix.contains("pomerium") => ignored.push(key),
+                _ if is_nginx && REROUTING.contains(&name) => rerouting.push(key.as_str()),
+                _ => {
+                    options.closes_hosts |= PROTECTING_HOST.iter().any(|it| name.contains(it));
+                    unknown.push(key.as_str());
+                }
             }
         }
+        if options.is_canary {
+            let message = "a canary gets no requests, because Coracle cannot choose its visitors; \
+                 the other Ingress of its host gets them all";
+            return (options, vec![("AnnotationNotSupported", message.into())]);
+        }
+        options.may_protect |= !unknown.is_empty();
+        options.is_closed |= options.may_protect || !rerouting.is_empty();
         options.protects_expressions &= options.protects();
-        if !protecting.is_empty() {
-            let message = format!(
-                "requests get 503, because Coracle cannot enforce annotations that may protect the site: {}; \
-                 remove them to serve it without that protection",
-                list(&protecting)
-            );
-            faults.push(("ProtectionNotSupported", message));
-        }
-        if !ignored.is_empty() {
-            faults.push((
-                "AnnotationIgnored",
-                format!("Coracle ignores these annotations: {}", list(&ignored)),
-            ));
-        }
+        faults.extend(reports(&unknown, &rerouting, &ignored));
         (options, faults)
     }
 
@@ -195,13 +238,14 @@ impl Options {
     pub(super) fn closed() -> Self {
         Self {
             is_closed: true,
+            may_protect: true,
             ..Self::default()
         }
     }
 
-    /// Whether these options restrict access at all.
+    /// Whether these options restrict access at all, or may be meant to.
     pub(super) fn protects(&self) -> bool {
-        self.is_closed || !self.allowed.is_empty() || !self.denied.is_empty()
+        self.may_protect || !self.allowed.is_empty() || !self.denied.is_empty()
     }
 
     /// Whether the address ranges allow a client.
@@ -209,6 +253,60 @@ impl Options {
         let is_in = |ranges: &Vec<String>| ranges.iter().any(|range| is_within(range, client));
         self.allowed.iter().all(is_in) && !is_in(&self.denied)
     }
+}
+
+fn is_harmless(name: &str) -> bool {
+    HARMLESS.contains(&name) || name.contains("timeout")
+}
+
+/// Reads an annotation about requests without TLS. `key` lacks ingress-nginx's prefix. Returns
+/// `None` for any other annotation.
+fn plain_http(key: &str, value: &str, has_tls: bool) -> Option<PlainHttp> {
+    Some(match (key, &*value.to_lowercase()) {
+        ("ssl-redirect", "false") => PlainHttp::Served,
+        ("ssl-redirect", "true") if has_tls => PlainHttp::Redirected,
+        ("ssl-redirect" | "kubernetes.io/ingress.allow-http", "true")
+        | ("force-ssl-redirect", "false") => PlainHttp::RedirectedIfCertified,
+        ("force-ssl-redirect" | "traefik.ingress.kubernetes.io/router.tls", "true")
+        | ("allow-http" | "kubernetes.io/ingress.allow-http", "false")
+        | ("konghq.com/protocols", "https")
+        | ("ingress.cilium.io/force-https", "enabled" | "true")
+        | ("traefik.ingress.kubernetes.io/router.entrypoints", "websecure") => {
+            PlainHttp::Redirected
+        }
+        // Traefik's public listeners. One with another name may be private.
+        (
+            "traefik.ingress.kubernetes.io/router.entrypoints",
+            "web" | "web,websecure" | "web, websecure" | "websecure,web" | "websecure, web",
+        ) => PlainHttp::Served,
+        _ => return None,
+    })
+}
+
+/// Returns the Events for the annotations that Coracle does not honor.
+fn reports(unknown: &[&str], rerouting: &[&str], ignored: &[&str]) -> Vec<(&'static str, String)> {
+    let mut reports = Vec::new();
+    if !unknown.is_empty() {
+        let message = format!(
+            "requests get 503, because Coracle cannot enforce annotations that may protect the site: {}; \
+             remove them to serve it without that protection",
+            list(unknown)
+        );
+        reports.push(("ProtectionNotSupported", message));
+    }
+    if !rerouting.is_empty() {
+        let message = format!(
+            "requests get 503, because Coracle cannot send them where these annotations say: {}; \
+             remove them to pass each request on as it is",
+            list(rerouting)
+        );
+        reports.push(("AnnotationNotSupported", message));
+    }
+    if !ignored.is_empty() {
+        let message = format!("Coracle ignores these annotations: {}", list(ignored));
+        reports.push(("AnnotationIgnored", message));
+    }
+    reports
 }
 
 /// Why a list of address ranges is invalid.
@@ -252,7 +350,7 @@ mod tests {
             .iter()
             .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
             .collect();
-        let (options, faults) = Options::of(&annotations, false);
+        let (options, faults) = Options::of(&annotations, false, &["/"]);
         (
             options,
             faults.into_iter().map(|(reason, _)| reason).collect(),
@@ -271,7 +369,8 @@ mod tests {
                 .0
                 .is_closed
         );
-        assert!(read(&[("konghq.com/protocols", "https")]).0.needs_https);
+        let (options, _) = read(&[("konghq.com/protocols", "https")]);
+        assert_eq!(options.plain_http, PlainHttp::Redirected);
     }
 
     #[test]
@@ -296,6 +395,10 @@ mod tests {
             ("alb.ingress.kubernetes.io/inbound-cidrs", "192.0.2.0/24"),
             ("alb.ingress.kubernetes.io/scheme", "internal"),
             ("ingress.pomerium.io/allowed_users", "[jane]"),
+            ("nginx.ingress.kubernetes.io/limit-rps", "5"),
+            ("nginx.ingress.kubernetes.io/not-invented-yet", "true"),
+            ("traefik.ingress.kubernetes.io/router.entrypoints", "vpn"),
+            ("tailscale.com/funnel", "false"),
         ] {
             let (options, reasons) = read(&[annotation]);
             assert!(
@@ -306,9 +409,19 @@ mod tests {
     }
 
     #[test]
-    fn other_annotations_of_controllers_are_reported_and_those_of_tools_are_not() {
+    fn a_rewrite_closes_the_ingress_unless_it_changes_nothing() {
+        let rewrite = |target| read(&[("nginx.ingress.kubernetes.io/rewrite-target", target)]);
+        let (options, reasons) = rewrite("/public");
+        assert!(options.is_closed && !options.protects());
+        assert_eq!(reasons, ["AnnotationNotSupported"]);
+        assert_eq!(rewrite("/"), (Options::default(), vec![]));
+    }
+
+    #[test]
+    fn harmless_annotations_of_controllers_are_reported_and_those_of_tools_are_not() {
         for annotation in [
-            ("nginx.ingress.kubernetes.io/rewrite-target", "/"),
+            ("nginx.ingress.kubernetes.io/proxy-body-size", "0"),
+            ("nginx.org/proxy-read-timeout", "600s"),
             ("nginx.ingress.kubernetes.io/enable-modsecurity", "false"),
         ] {
             assert_eq!(

@@ -25,10 +25,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::annotations::PlainHttp;
 use super::observed::Observed;
 use super::path::normalize;
 use super::pool::{Pool, PooledSender, Stream};
-use super::routes::{Routes, Target, app_protocol};
+use super::routes::{Routes, Target, app_protocol, needs_tls};
 use super::trusted::TrustedProxies;
 use super::upload::{Upload, UploadGuard};
 use crate::DataPlane;
@@ -44,6 +45,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 const BUFFERED_BYTES_MAX: u64 = 16 << 10;
 /// The values of `appProtocol` that mean HTTP/2 without TLS.
 const HTTP2_PROTOCOLS: [&str; 4] = ["kubernetes.io/h2c", "h2c", "http2", "grpc"];
+/// Where a CA checks, over plain HTTP, that a host may have a certificate (RFC 8555, 8.3).
+const ACME_CHALLENGES: &str = "/.well-known/acme-challenge/";
 
 /// Forwards requests to the backends of Ingress rules.
 #[derive(Debug)]
@@ -177,7 +180,7 @@ impl Proxy {
                 "this Ingress does not admit your address".into(),
             ));
         }
-        if target.options.needs_https && !client.is_https {
+        if !client.is_https && self.needs_https(routes, target, name, path.path()) {
             // The clients of a proxy do not connect to this member's port.
             let is_direct = routes
                 .trusted
@@ -227,6 +230,17 @@ impl Proxy {
         *response.version_mut() = Version::default();
         remove_hop_by_hop(response.headers_mut());
         Ok(response.map(|body| Box::pin(Counted { body, _open: open }) as HttpBody))
+    }
+
+    fn needs_https(&self, routes: &Routes, target: &Target, host: &str, path: &str) -> bool {
+        let is_redirected = match target.options.plain_http {
+            PlainHttp::Served => false,
+            PlainHttp::Redirected => true,
+            PlainHttp::RedirectedIfCertified => {
+                self.https_port.is_some() && routes.has_certificate(host, target)
+            }
+        };
+        is_redirected && !path.starts_with(ACME_CHALLENGES)
     }
 
     fn redirect(
@@ -523,8 +537,11 @@ fn service_port(
         Some(pod) => End::Pod(pod.clone()),
         None => dialer::end_at(plane, &view, peer.address),
     };
-    let is_http2 =
-        app_protocol(&view, &service, port).is_some_and(|name| HTTP2_PROTOCOLS.contains(&&*name));
+    let protocol = app_protocol(&view, &service, port).unwrap_or_default();
+    if needs_tls(&protocol) {
+        return Err(unavailable("the backend expects TLS".into()));
+    }
+    let is_http2 = HTTP2_PROTOCOLS.contains(&&*protocol);
     Ok((
         ServicePort {
             service,

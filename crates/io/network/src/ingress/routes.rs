@@ -182,10 +182,25 @@ impl Routes {
 
     fn add(&mut self, view: &View, ingress: &ObjectKey, Ingress { metadata, spec }: &Ingress) {
         let has_tls = spec.tls.as_ref().is_some_and(|tls| !tls.is_empty());
+        let paths = || {
+            spec.rules
+                .iter()
+                .flatten()
+                .filter_map(|rule| rule.http.as_ref()?.paths.as_ref())
+                .flatten()
+        };
+        let texts: Vec<&str> = paths()
+            .map(|rule| rule.path.as_deref().unwrap_or("/"))
+            .chain(spec.default_backend.as_ref().map(|_| "/"))
+            .collect();
         let (options, mut faults) = Options::of(
             metadata.annotations.as_ref().unwrap_or(&BTreeMap::new()),
             has_tls,
+            &texts,
         );
+        if options.is_canary {
+            return self.report(view, ingress, faults);
+        }
         let options = Arc::new(options);
         let named: BTreeSet<&str> = spec
             .rules
@@ -233,13 +248,6 @@ impl Routes {
             }
             self.fallback.get_or_insert(target);
         }
-        let paths = || {
-            spec.rules
-                .iter()
-                .flatten()
-                .filter_map(|rule| rule.http.as_ref()?.paths.as_ref())
-                .flatten()
-        };
         // `/` matches every path, whether as a prefix or as a regular expression.
         let is_partial = paths().any(|rule| rule.path.as_deref().is_some_and(|path| path != "/"));
         let mut closes_hosts = options.closes_hosts || options.protects_expressions && is_partial;
@@ -308,6 +316,10 @@ impl Routes {
                     .map(|host| (host.to_owned(), secret.clone())),
             );
         }
+        self.report(view, ingress, faults);
+    }
+
+    fn report(&mut self, view: &View, ingress: &ObjectKey, faults: Vec<(&'static str, String)>) {
         self.faults.extend(
             faults
                 .into_iter()
@@ -468,6 +480,15 @@ impl Routes {
         }
     }
 
+    /// Whether an Ingress gives a target's host a certificate. Another namespace's wildcard does not
+    /// count, because it must not change how this one is served.
+    pub(super) fn has_certificate(&self, host: &str, target: &Target) -> bool {
+        let host = host.trim_end_matches('.').to_lowercase();
+        let wildcard = wildcard_of(&host).and_then(|all| self.secrets.get(&all));
+        self.secrets.contains_key(&host)
+            || wildcard.is_some_and(|secret| secret.namespace == target.ingress.namespace)
+    }
+
     /// Finds the backend for a host and a normalized path. Only Ingresses in the namespace that
     /// owns the host count, even for wildcards and default backends.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<&Target> {
@@ -587,12 +608,16 @@ fn fault_of(view: &View, target: &Target) -> Option<(&'static str, String)> {
         );
         return Some(("ServicePortNotFound", message));
     };
-    let protocol = app_protocol(view, service, port)
-        .filter(|name| matches!(&**name, "https" | "kubernetes.io/wss"))?;
+    let protocol = app_protocol(view, service, port).filter(|name| needs_tls(name))?;
     let message = format!(
-        "port {port} of Service {name:?} has the appProtocol {protocol}, but requests arrive without TLS"
+        "port {port} of Service {name:?} has the appProtocol {protocol}, but Coracle speaks no TLS to backends: requests for it are answered with 503"
     );
     Some(("BackendNotSupported", message))
+}
+
+/// Whether an `appProtocol` says that a backend expects TLS.
+pub(super) fn needs_tls(protocol: &str) -> bool {
+    matches!(protocol, "https" | "kubernetes.io/wss")
 }
 
 /// The `appProtocol` of a Service's TCP port.

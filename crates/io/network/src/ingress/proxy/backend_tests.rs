@@ -538,3 +538,48 @@ async fn the_redirect_to_https_ends_only_behind_a_trusted_proxy() {
         "308 https://shop.example:8443/"
     );
 }
+
+/// A second Ingress, which gives the site's host a certificate.
+fn certificate() -> Value {
+    let tls = json!([{"hosts": ["shop.example"], "secretName": "shop"}]);
+    json!({"kind": "Ingress", "metadata": {"name": "tls", "namespace": "shop"},
+        "spec": {"ingressClassName": "ours", "tls": tls}})
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_with_a_certificate_redirects_all_but_acme_challenges() {
+    let site = Site::with(Pod::default(), json!({}), &[certificate()]);
+    for (path, answer) in [
+        ("/a?b", "308 https://shop.example:8443/a?b"),
+        ("/.well-known/acme-challenge/token", "200"),
+        ("/.well-known/acme-challenge/../../a", "308"),
+    ] {
+        let said = site.send(Request::get(path)).await;
+        assert!(said.starts_with(answer), "{path}: {said}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_with_a_certificate_serves_plain_http_on_request_or_without_an_https_port() {
+    let asked = json!({"nginx.ingress.kubernetes.io/ssl-redirect": "false"});
+    let asked = Site::with(Pod::default(), asked, &[certificate()]);
+    let mut without_port = Site::with(Pod::default(), json!({}), &[certificate()]);
+    without_port.proxy.https_port = None;
+    for site in [asked, without_port] {
+        assert!(site.send(Request::get("/")).await.starts_with("200"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backend_that_expects_tls_gets_no_plain_text() {
+    let ports = json!([{"name": "http", "port": 80, "appProtocol": "https"}]);
+    let service = json!({"kind": "Service", "metadata": {"name": "secure", "namespace": "shop"},
+        "spec": {"clusterIP": "None", "ports": ports}});
+    let backend = json!({"service": {"name": "secure", "port": {"number": 80}}});
+    let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+    let ingress = json!({"kind": "Ingress", "metadata": {"name": "secure", "namespace": "shop"},
+        "spec": {"ingressClassName": "ours", "rules": [{"http": {"paths": paths}}]}});
+    let site = Site::with(Pod::default(), json!({}), &[service, ingress]);
+    let said = site.send(Request::get("/")).await;
+    assert_eq!(said, "503 the backend expects TLS\n");
+}

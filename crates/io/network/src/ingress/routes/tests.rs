@@ -373,3 +373,26 @@ fn an_unknown_class_and_a_shadowed_rule_are_reported() {
         ]
     );
 }
+
+#[test]
+fn a_canary_gets_no_visitors_even_if_it_is_older() {
+    let mut canary = site("a", "00", "/", "plain");
+    canary["metadata"]["annotations"] = json!({
+        "nginx.ingress.kubernetes.io/canary": "true", "nginx.ingress.kubernetes.io/canary-weight": "0"});
+    let routes = routes(&[canary, site("b", "01", "/", "plain")]);
+    check(&routes, "h.example", "/", Some("b"));
+    assert_eq!(reported(&routes), [("a", "AnnotationNotSupported")]);
+}
+
+#[test]
+fn a_rewrite_closes_only_its_own_paths() {
+    let rewritten = site(
+        "b",
+        "01",
+        "/blog",
+        "nginx.ingress.kubernetes.io/rewrite-target",
+    );
+    let routes = routes(&[site("a", "00", "/", "plain"), rewritten]);
+    let is_closed = |path| routes.find("h.example", path).unwrap().options.is_closed;
+    assert!(is_closed("/blog/admin") && !is_closed("/"));
+}
