@@ -7,9 +7,11 @@ use serde_json::json;
 
 use crate::harness::{Cluster, eventually, finish, program};
 use crate::tests;
+use crate::workloads::sessions::PROGRAM;
 
 tests! {
     the_owners_files_are_neither_taken_over_nor_deleted: [],
+    mounted_secrets_stay_in_memory_and_go_at_the_stop: [Kubectl],
     a_copy_starts_after_its_original_got_a_new_key_or_was_deleted: [],
     the_old_copy_of_a_moved_directory_does_not_start_until_the_owner_says_so: [],
     a_running_member_warns_of_a_wrong_key_file_and_restores_a_deleted_one: [],
@@ -35,6 +37,46 @@ fn shell(cluster: &Cluster, script: &str) {
         .args(["-ec", script])
         .current_dir(cluster.directory());
     finish(command).ok();
+}
+
+const POD_WITH_SECRETS: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: bank}
+spec:
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: bank
+    image: example.com/program:1
+    volumeMounts:
+    - {name: secret, mountPath: /secret}
+    - {name: secret, mountPath: /etc/password, subPath: password}
+    - {name: memory, mountPath: /memory}
+  volumes:
+  - {name: secret, secret: {secretName: bank}}
+  - {name: memory, emptyDir: {medium: Memory}}
+";
+
+fn mounted_secrets_stay_in_memory_and_go_at_the_stop() {
+    let mut cluster = Cluster::up();
+    // Other tests share the machine's memory.
+    let password = format!("the password of {}", cluster.directory().display());
+    cluster.create("secret/bank", json!({"stringData": {"password": password}}));
+    cluster.import("example.com/program:1", PROGRAM);
+    cluster.apply(POD_WITH_SECRETS);
+    cluster.until_ready("pod/bank");
+    cluster.write("copy", &password);
+    cluster.kubectl("cp copy bank:/memory/copy");
+    let data = cluster.data_dir();
+    let copies_in = |directory: &str| {
+        let mut grep = Command::new("grep");
+        grep.args(["-rlsF", "-D", "skip", &password, directory]);
+        finish(grep).stdout.lines().count()
+    };
+    let copies = || [data.to_str().unwrap(), "/dev/shm"].map(copies_in);
+    assert_eq!(copies(), [0, 3]);
+    assert!(cluster.signal("TERM").success());
+    assert_eq!(copies(), [0, 0]);
 }
 
 fn the_owners_files_are_neither_taken_over_nor_deleted() {

@@ -99,7 +99,19 @@ pub(crate) fn contents(
     } else {
         return Err(VolumeError::UnsupportedType(type_of(volume).into()));
     }
-    Ok(VolumeSource::Files(files.contents))
+    Ok(if may_hold_secrets(volume) {
+        VolumeSource::SecretFiles(files.contents)
+    } else {
+        VolumeSource::Files(files.contents)
+    })
+}
+
+/// Goes by the pod's spec, so that a volume stays where it is when an optional Secret appears.
+fn may_hold_secrets(volume: Volume<'_>) -> bool {
+    let is_secret = |source: VolumeProjection<'_>| {
+        source.secret().exists() || source.service_account_token().exists()
+    };
+    volume.secret().exists() || volume.projected().sources().any(is_secret)
 }
 
 /// Returns the claims, ConfigMaps and Secrets that a pod reads in volumes and variables, plus its

@@ -178,6 +178,8 @@ pub enum VolumeSource {
     },
     /// Exactly these files, replaced as a whole each time the command is sent.
     Files(Vec<VolumeFile>),
+    /// Like `Files`, but they may hold a Secret or a token, and so must not reach the disk.
+    SecretFiles(Vec<VolumeFile>),
     /// The files of an image, read-only. The runtime pulls the image once for the pod, and a later
     /// command changes nothing.
     Image {

@@ -9,6 +9,7 @@ pub mod absent;
 pub mod addresses;
 pub mod attributes;
 pub mod clients;
+pub mod in_memory;
 pub mod invocation;
 pub mod open_files;
 pub mod pod_files;

@@ -33,6 +33,7 @@ pub use self::mounts::{Access, Location, Mounts, PATH_MAX};
 pub(crate) use self::mounts::{Identity, expect, identity, links};
 use self::root::Root;
 use crate::attributes::{FileAttributes, mark};
+use crate::in_memory;
 use crate::invocation::absolute;
 use crate::open_files::{OpenFiles, Permit};
 use crate::pod_files::{
@@ -44,10 +45,26 @@ use crate::virtual_disk::{Medium, PodDisk};
 
 /// The directory of the skeletons, beside those of the pods. No pod has this UID.
 const SKELETONS: &str = ".skeletons";
+/// The subdirectory for volumes that guests write to.
+const SCRATCH: &str = "volumes";
+/// The subdirectory for volumes whose files come from the cluster. Guests can only read them, even
+/// through a writable mount.
+const GIVEN: &str = "files";
 
-/// A pod's directory on the node.
+/// A pod's directories on the node.
 #[derive(Clone, Debug)]
-pub struct PodDir(pub PathBuf);
+pub struct PodDir {
+    pub path: PathBuf,
+    /// The directory for what must not reach the disk, with the same layout. If `None`, as on a
+    /// virtual disk, everything is in `path`.
+    pub memory: Option<PathBuf>,
+}
+
+impl From<PathBuf> for PodDir {
+    fn from(path: PathBuf) -> Self {
+        Self { path, memory: None }
+    }
+}
 
 /// The node's file resources that a pod uses outside its own directory.
 #[derive(Clone, Debug, Default)]
@@ -216,12 +233,37 @@ impl Directory {
 impl PodDir {
     /// Creates the directory, accessible only to this user.
     pub fn create(&self) -> io::Result<()> {
-        directories::create_private_dir(&self.0)
+        directories::create_private_dir(&self.path)
     }
 
-    /// Removes the directory and all its contents.
+    /// Removes the directories and all their contents.
     pub fn remove(&self) -> io::Result<()> {
-        directories::remove_dir(&self.0)
+        let in_memory = self
+            .memory
+            .as_deref()
+            .map_or(Ok(()), directories::remove_dir);
+        directories::remove_dir(&self.path).and(in_memory)
+    }
+
+    fn in_memory(&self) -> &Path {
+        self.memory.as_deref().unwrap_or(&self.path)
+    }
+
+    /// Returns the pod's directory that has the same medium as a volume.
+    fn beside(&self, volume: &Path) -> &Path {
+        let memory = self.memory.as_deref();
+        let memory = memory.filter(|memory| volume.starts_with(memory));
+        memory.unwrap_or(&self.path)
+    }
+
+    /// Returns the place of a volume in memory, and creates the pod's directory there.
+    fn volume_in_memory(&self, kind: &str, name: &Path) -> io::Result<PathBuf> {
+        if let Some(memory) = &self.memory {
+            in_memory::create_pod_dir(memory)?;
+            // Earlier releases kept such a volume on the disk.
+            directories::remove_dir(&self.path.join(kind).join(name))?;
+        }
+        Ok(self.in_memory().join(kind).join(name))
     }
 
     /// Mounts a replicated volume whose writer is this node in the given epoch.
@@ -232,7 +274,7 @@ impl PodDir {
         epoch: u64,
     ) -> Result<Arc<Skeleton>, VolumeError> {
         let files = replicated::open(volumes, volume, epoch)?;
-        Ok(Skeleton::of(&files, &self.0.with_file_name(SKELETONS))?)
+        Ok(Skeleton::of(&files, &self.path.with_file_name(SKELETONS))?)
     }
 
     /// Creates a volume, or replaces its contents. Image volumes and replicated ones are handled
@@ -241,9 +283,14 @@ impl PodDir {
         let name = one_component(volume)?;
         match source {
             VolumeSource::EmptyDir {
-                size_limit: _,
-                in_memory: _,
-            } => fs::create_dir_all(self.scratch().join(name)).map_err(VolumeError::EmptyDir),
+                in_memory: true, ..
+            } => self
+                .volume_in_memory(SCRATCH, name)
+                .and_then(fs::create_dir_all)
+                .map_err(VolumeError::EmptyDir),
+            VolumeSource::EmptyDir { .. } => {
+                fs::create_dir_all(self.scratch().join(name)).map_err(VolumeError::EmptyDir)
+            }
             VolumeSource::HostPath {
                 path,
                 expects,
@@ -251,6 +298,14 @@ impl PodDir {
                 ..
             } => host_path(Path::new(path), expects, protected),
             VolumeSource::Files(contents) => replace_files(&self.given().join(name), contents),
+            VolumeSource::SecretFiles(contents) => {
+                let directory = self.volume_in_memory(GIVEN, name);
+                let directory = directory.map_err(|cause| VolumeError::Write {
+                    path: self.in_memory().to_owned(),
+                    cause,
+                })?;
+                replace_files(&directory, contents)
+            }
             VolumeSource::Image { .. } => Err(VolumeError::ImageVolume),
             VolumeSource::Replicated { .. } => Err(MountError::Unsupported.into()),
         }
@@ -265,8 +320,17 @@ impl PodDir {
         usage: &PodUsage,
     ) -> io::Result<()> {
         match source {
-            VolumeSource::EmptyDir { size_limit, .. } => {
-                usage.count_empty_dir(volume, &self.scratch().join(volume), *size_limit)
+            VolumeSource::EmptyDir {
+                size_limit,
+                in_memory,
+            } => {
+                let (parent, medium) = if *in_memory {
+                    (self.in_memory(), Medium::Memory)
+                } else {
+                    (self.path.as_path(), Medium::Disk)
+                };
+                let directory = parent.join(SCRATCH).join(volume);
+                usage.count_empty_dir(volume, &directory, medium, *size_limit)
             }
             VolumeSource::HostPath {
                 path,
@@ -275,6 +339,7 @@ impl PodDir {
             } => usage.count_claim(volume, Path::new(path), *limit),
             VolumeSource::HostPath { .. }
             | VolumeSource::Files(_)
+            | VolumeSource::SecretFiles(_)
             | VolumeSource::Image { .. }
             | VolumeSource::Replicated { .. } => Ok(()),
         }
@@ -282,18 +347,16 @@ impl PodDir {
 
     /// Removes the roots of all containers, which must have exited.
     pub fn remove_roots(&self) -> io::Result<()> {
-        directories::remove_dir(&self.0.join("containers"))
+        directories::remove_dir(&self.path.join("containers"))
     }
 
-    /// The directory for volumes that guests write to.
     fn scratch(&self) -> PathBuf {
-        self.0.join("volumes")
+        self.path.join(SCRATCH)
     }
 
-    /// The directory for volumes whose files come from the cluster. Guests can only read them, even
-    /// through a writable mount.
+    /// The directory on the disk for volumes that guests can only read.
     pub fn given(&self) -> PathBuf {
-        self.0.join("files")
+        self.path.join(GIVEN)
     }
 
     /// Finds or creates everything that a container mounts. The container's root starts empty.
@@ -331,8 +394,7 @@ impl PodDir {
             }
         }
         for (number, mount) in spec.mounts.iter().enumerate() {
-            let copy = own.join(format!("copy-{number}"));
-            let mounted = self.mounted(&spec.id.container, mount, &mounts, node, &copy);
+            let mounted = self.mounted(&spec.id.container, mount, number, &mounts, node);
             match mounted.map_err(|error| ContainerError::of_mount(mount, error.to_string()))? {
                 Mounted::Dir(preopen) => mounts.preopens.push(preopen),
                 Mounted::File(file) => single_files.push((file, mount.path.as_str())),
@@ -350,12 +412,12 @@ impl PodDir {
 
     /// Creates an empty directory for a container's instance, and removes that of the previous one.
     fn renew_container(&self, spec: &ContainerSpec) -> Result<PathBuf, VolumeError> {
-        let own = container_dir(&self.0, &spec.id.container, spec.id.instance)?;
+        let own = container_dir(&self.path, &spec.id.container, spec.id.instance)?;
         // After a restart of the node, this instance's directory may already exist and contain
         // links that a guest created.
         for old in [
             &container_dir(
-                &self.0,
+                &self.path,
                 &spec.id.container,
                 spec.id.instance.wrapping_sub(1),
             )?,
@@ -432,7 +494,12 @@ impl PodDir {
     /// the cluster are excluded.
     pub fn used(&self) -> StorageUsage {
         let mut used = measure_volumes(&self.scratch());
-        let roots = measure_volumes(&self.0.join("containers"));
+        if let Some(memory) = &self.memory {
+            let in_memory = measure_volumes(&memory.join(SCRATCH));
+            used.volumes.extend(in_memory.volumes);
+            used.error = used.error.or(in_memory.error);
+        }
+        let roots = measure_volumes(&self.path.join("containers"));
         for (name, bytes) in roots.volumes {
             // Each directory belongs to one instance, and is named like `name-0`.
             let container = name
@@ -445,15 +512,15 @@ impl PodDir {
         used
     }
 
-    /// Resolves a mount to a directory or a file. A single file from the cluster is copied into the
-    /// new directory `copy`.
+    /// Resolves a mount to a directory or a file. A single file from the cluster is copied into a
+    /// directory for this `number` among the container's mounts.
     fn mounted(
         &self,
         container: &str,
         mount: &Mount,
+        number: usize,
         mounts: &Mounts,
         node: &NodeFiles,
-        copy: &Path,
     ) -> Result<Mounted, VolumeError> {
         let name = one_component(&mount.volume)?;
         let sub_path = mount.sub_path.as_deref().filter(|path| !path.is_empty());
@@ -483,6 +550,8 @@ impl PodDir {
             let found = [
                 (self.given().join(name), true, false),
                 (self.scratch().join(name), false, false),
+                (self.in_memory().join(GIVEN).join(name), true, false),
+                (self.in_memory().join(SCRATCH).join(name), false, false),
             ];
             let found = found.into_iter().find(|(dir, ..)| dir.is_dir());
             found.ok_or_else(|| VolumeError::NotFound {
@@ -544,6 +613,9 @@ impl PodDir {
             });
         }
         let host = root.join(path.unwrap_or(Path::new("")));
+        // The copy of a Secret's file stays in memory too.
+        let copy = self.beside(&root).join("copies");
+        let copy = copy.join(format!("{}-{number}", one_component(container)?.display()));
         let mounted = found.and_then(|found| {
             if found.metadata()?.is_dir() {
                 return Directory::inside(found.open_dir()?, &host, meter, &node.open)
@@ -552,7 +624,7 @@ impl PodDir {
             // As in Kubernetes, a file from the cluster keeps the contents that it had at the
             // container's start.
             let directory = if is_projected {
-                copy_into(&found, copy)?
+                copy_into(&found, &copy)?
             } else {
                 Directory::inside(found.dir, host.parent().unwrap_or(&host), meter, &node.open)?
             };
@@ -599,14 +671,15 @@ fn path_of_open(dir: &Dir, path: &Path) -> io::Result<PathBuf> {
     .map(|()| direct)
 }
 
-/// Copies a file, with its mode, into a new directory.
+/// Copies a file, with its mode, into a directory, which replaces that of an earlier instance.
 fn copy_into(file: &Location, directory: &Path) -> io::Result<Directory> {
-    fs::create_dir(directory)?;
+    directories::remove_dir(directory)?;
+    fs::create_dir_all(directory)?;
     let mut from = file.open_file()?;
     let mut target = fs::File::create(directory.join(&file.name))?;
     io::copy(&mut from, &mut target)?;
     target.set_permissions(mark::without(from.metadata()?.permissions()))?;
-    Ok(directory.to_owned().into())
+    Ok(directory.canonicalize()?.into())
 }
 
 /// Creates the mount point for a single file. As with a kubelet, it is an empty file, so that it

@@ -381,10 +381,11 @@ impl PodWorker {
         self.shared.forget_pod(&self.uid);
         cgroup::remove([self.uid.clone()]).await;
         let _thread = self.shared.file_threads.lasting_slot(&self.owner).await;
-        if let Ok(dir) = self.shared.pod_dir(&self.uid)
-            && let Err(error) = machine::remove(&docker, &self.shared.options.cluster, dir.0).await
-        {
-            tracing::warn!(pod = %self.uid, %error, "cannot remove a pod's directory");
+        let dir = self.shared.pod_dir(&self.uid).ok();
+        for path in dir.map(|dir| [dir.memory, dir.path]).into_iter().flatten() {
+            if let Err(error) = machine::remove(&docker, &self.shared.options.cluster, path).await {
+                tracing::warn!(pod = %self.uid, %error, "cannot remove a pod's directory");
+            }
         }
         self.sandbox = None;
         self.shared.emit(RuntimeEvent::SandboxRemoved {
@@ -533,17 +534,15 @@ impl PodWorker {
         if extras.file_owners.is_empty() {
             return Ok(());
         }
-        let PodDir(directory) = self.shared.pod_dir(&self.uid).map_err(create_error)?;
         let changing = self.blocking({
             let extras = extras.clone();
             let spec = spec.clone();
             let volumes = volumes.clone();
-            let directory = directory.clone();
-            move || Ok(options::change_owners(&extras, &spec, &volumes, &directory))
+            move || Ok(options::change_owners(&extras, &spec, &volumes))
         });
         let cluster = &self.shared.options.cluster;
-        for (owner, files) in changing.await.map_err(create_error)?? {
-            let changed = machine::change_owner(docker, cluster, &directory, &files, owner).await;
+        for ((volume, owner), files) in changing.await.map_err(create_error)?? {
+            let changed = machine::change_owner(docker, cluster, &volume, &files, owner).await;
             changed.map_err(create_error)?;
         }
         Ok(())

@@ -23,6 +23,7 @@ use coracle_runtime::{
     StorageUsage, StreamSpec,
 };
 use coracle_sandbox::absent::absent;
+use coracle_sandbox::in_memory::MemoryDir;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
 use parking_lot::Mutex;
@@ -61,6 +62,7 @@ pub struct DockerRuntime {
     looked: watch::Receiver<bool>,
     /// The temporary state directory, if no persistent one was configured.
     _temporary: Option<tempfile::TempDir>,
+    _memory_dir: Option<MemoryDir>,
     threads: Option<tokio::runtime::Runtime>,
 }
 
@@ -94,13 +96,14 @@ impl DockerRuntime {
             .or(options.state_dir.as_deref());
         let state_dir = std::path::absolute(state_dir.unwrap_or(Path::new(".")))?;
         volume::private_dir(&state_dir)?;
+        let memory_dir = MemoryDir::lasting(&state_dir)?;
         let threads = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(THREADS)
             .max_blocking_threads(OWN_THREADS_MAX + FILE_THREADS_MAX as usize)
             .thread_name("coracle-docker")
             .enable_all()
             .build()?;
-        let shared = Arc::new(Shared::new(options, state_dir, host));
+        let shared = Arc::new(Shared::new(options, state_dir, memory_dir.pods(), host));
         let (sender, looked) = watch::channel(false);
         threads.spawn(watcher::supervise(Arc::clone(&shared), sender));
         if shared.options.volumes.is_some() {
@@ -114,6 +117,7 @@ impl DockerRuntime {
             shared,
             pods: Pods::default(),
             looked,
+            _memory_dir: Some(memory_dir),
             _temporary: temporary,
             threads: Some(threads),
         }))
@@ -302,9 +306,11 @@ impl DockerRuntime {
             .await;
         }
         network::remove(&docker, &self.shared.options).await;
-        let pods = self.shared.state_dir.join("pods");
-        if let Err(error) = machine::remove(&docker, &self.shared.options.cluster, pods).await {
-            tracing::warn!(%error, "cannot remove the pods' directories");
+        let in_memory = self.shared.pods_dir_in_memory.clone();
+        for pods in [in_memory, self.shared.state_dir.join("pods")] {
+            if let Err(error) = machine::remove(&docker, &self.shared.options.cluster, pods).await {
+                tracing::warn!(%error, "cannot remove the pods' directories");
+            }
         }
     }
 
@@ -855,6 +861,7 @@ mod tests {
         let shared = Arc::new(Shared::new(
             options,
             "unused".into(),
+            "unused".into(),
             Arc::new(FakeHost::default()),
         ));
         let pod = Uid::from("uid");
@@ -879,6 +886,7 @@ mod tests {
             pods: Pods::default(),
             looked,
             _temporary: None,
+            _memory_dir: None,
             threads: None,
         };
         runtime.command(RuntimeCommand::RemoveSandbox(pod.clone()));
@@ -910,6 +918,7 @@ mod tests {
         let shared = Arc::new(Shared::new(
             options,
             directory.path().into(),
+            directory.path().join("memory"),
             Arc::new(FakeHost::default()),
         ));
         shared.engine.connect().await.unwrap();
@@ -933,6 +942,7 @@ mod tests {
             pods: Pods::default(),
             looked,
             _temporary: None,
+            _memory_dir: None,
             threads: None,
         }
         .shutdown()

@@ -105,6 +105,8 @@ pub(crate) struct Shared {
     pub(crate) options: DockerOptions,
     /// The directory of the pods' files. The path is absolute, because Docker mounts parts of it.
     pub(crate) state_dir: PathBuf,
+    /// The parent of the directories for the pods' Secrets.
+    pub(crate) pods_dir_in_memory: PathBuf,
     pub(crate) engine: Engine,
     pub(crate) host: Arc<dyn RuntimeHost>,
     pub(crate) fetched: Fetched,
@@ -149,6 +151,7 @@ impl Shared {
     pub(crate) fn new(
         options: DockerOptions,
         state_dir: PathBuf,
+        pods_dir_in_memory: PathBuf,
         host: Arc<dyn RuntimeHost>,
     ) -> Self {
         let budgets = host.budgets();
@@ -157,6 +160,7 @@ impl Shared {
             fetched: Fetched::read(&state_dir),
             options,
             state_dir,
+            pods_dir_in_memory,
             host,
             check: Check::default(),
             containers: Mutex::default(),
@@ -226,11 +230,11 @@ impl Shared {
 
     /// Returns a pod's directory.
     pub(crate) fn pod_dir(&self, pod: &Uid) -> Result<PodDir, PathError> {
-        Ok(PodDir(
-            self.state_dir
-                .join("pods")
-                .join(one_component(pod.as_str())?),
-        ))
+        let name = one_component(pod.as_str())?;
+        Ok(PodDir {
+            path: self.state_dir.join("pods").join(name),
+            memory: self.pods_dir_in_memory.join(name),
+        })
     }
 
     pub(crate) fn container(&self, id: &ContainerId) -> Option<Tracked> {

@@ -28,6 +28,7 @@ use coracle_runtime::{
     ContainerError, ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUsage,
     VolumeFile, VolumeSource,
 };
+use coracle_sandbox::in_memory;
 use coracle_sandbox::pod_files::{
     FileKind, HostPathType, container_dir, one_component, read_termination_message, relative,
 };
@@ -133,20 +134,25 @@ pub(crate) struct Memory {
     pub(crate) supports_sub_path: bool,
 }
 
-/// A pod's directory.
+/// A pod's directories.
 #[derive(Clone, Debug)]
-pub(crate) struct PodDir(pub(crate) PathBuf);
+pub(crate) struct PodDir {
+    pub(crate) path: PathBuf,
+    /// The directory for its Secrets, which is created with the first. Other files stay out of it,
+    /// because a `tmpfs` often forbids running the scripts of a ConfigMap.
+    pub(crate) memory: PathBuf,
+}
 
 impl PodDir {
     /// Creates the directory, along with the `hosts` and `resolv.conf` files.
     pub(crate) fn create(&self, sandbox: &Sandbox) -> Result<(), VolumeError> {
-        private_dir(&self.0).map_err(at("create", &self.0))?;
+        private_dir(&self.path).map_err(at("create", &self.path))?;
         let files = [
             ("hosts", hosts(sandbox)),
             ("resolv.conf", resolver(sandbox)),
         ];
         for (name, text) in files {
-            let path = self.0.join(name);
+            let path = self.path.join(name);
             // Write in place. Containers bind-mount the file itself, so they would not see a
             // replacement.
             fs::write(&path, text).map_err(at("write", &path))?;
@@ -158,7 +164,19 @@ impl PodDir {
 
     /// Measures the disk usage of the pod's volumes. Docker measures the containers' other files.
     pub(crate) fn used(&self) -> StorageUsage {
-        measure_volumes(&self.0.join("volumes"))
+        measure_volumes(&self.path.join("volumes"))
+    }
+
+    /// Returns the directory of one of the pod's own volumes.
+    fn volume_dir(&self, name: &str, source: &VolumeSource) -> Result<PathBuf, VolumeError> {
+        let name = one_component(name)?;
+        let on_disk = self.path.join("volumes").join(name);
+        // A running container that an earlier release has started must go on getting updates.
+        if !matches!(source, VolumeSource::SecretFiles(_)) || on_disk.exists() {
+            return Ok(on_disk);
+        }
+        in_memory::create_pod_dir(&self.memory).map_err(at("create", &self.memory))?;
+        Ok(self.memory.join(name))
     }
 
     /// Returns a volume's directory and its mode under an `fsGroup`, or `None` if the directory is
@@ -168,10 +186,10 @@ impl PodDir {
         name: &str,
         source: &VolumeSource,
     ) -> Result<Option<(PathBuf, &'static str)>, VolumeError> {
-        let directory = self.0.join("volumes").join(one_component(name)?);
+        let directory = self.volume_dir(name, source)?;
         Ok(match source {
             VolumeSource::EmptyDir { .. } => Some((directory, "2777")),
-            VolumeSource::Files(_) => Some((directory, "2775")),
+            VolumeSource::Files(_) | VolumeSource::SecretFiles(_) => Some((directory, "2775")),
             VolumeSource::HostPath { .. }
             | VolumeSource::Image { .. }
             | VolumeSource::Replicated { .. } => None,
@@ -186,7 +204,7 @@ impl PodDir {
         source: &VolumeSource,
         group: Option<u32>,
     ) -> Result<Backing, VolumeError> {
-        let directory = self.0.join("volumes").join(one_component(name)?);
+        let directory = self.volume_dir(name, source)?;
         match source {
             VolumeSource::EmptyDir { .. } => {
                 if !directory.is_dir() {
@@ -197,7 +215,7 @@ impl PodDir {
             }
             VolumeSource::Image { .. } => Err(VolumeError::ImageVolume),
             VolumeSource::Replicated { .. } => Err(MountError::Unsupported.into()),
-            VolumeSource::Files(files) => {
+            VolumeSource::Files(files) | VolumeSource::SecretFiles(files) => {
                 project_files(&directory, files, group)?;
                 Ok(Backing::Projected(directory))
             }
@@ -238,7 +256,11 @@ impl PodDir {
         let mut mounted = Vec::new();
         for (file, path) in [("hosts", "/etc/hosts"), ("resolv.conf", "/etc/resolv.conf")] {
             if !is_mounted(path) {
-                mounted.push(own(self.0.join(file), path, spec.security.read_only_root));
+                mounted.push(own(
+                    self.path.join(file),
+                    path,
+                    spec.security.read_only_root,
+                ));
             }
         }
         for mount in &spec.mounts {
@@ -264,7 +286,7 @@ impl PodDir {
 
     /// Creates the empty file for an instance's termination message, and returns its path.
     fn create_termination_message(&self, spec: &ContainerSpec) -> Result<PathBuf, VolumeError> {
-        let directory = container_dir(&self.0, &spec.id.container, spec.id.instance)?;
+        let directory = container_dir(&self.path, &spec.id.container, spec.id.instance)?;
         private_dir(&directory).map_err(at("create", &directory))?;
         let message = directory.join("termination-message");
         fs::write(&message, b"").map_err(at("write", &message))?;
@@ -276,7 +298,7 @@ impl PodDir {
 
     /// Reads an instance's termination message.
     pub(crate) fn termination_message(&self, container: &str, instance: u32) -> Option<String> {
-        let path = container_dir(&self.0, container, instance)
+        let path = container_dir(&self.path, container, instance)
             .ok()?
             .join("termination-message");
         read_termination_message(fs::File::open(path).ok()?)
@@ -284,7 +306,7 @@ impl PodDir {
 
     /// Removes an instance's own files.
     pub(crate) fn remove_container(&self, container: &str, instance: u32) {
-        if let Ok(path) = container_dir(&self.0, container, instance)
+        if let Ok(path) = container_dir(&self.path, container, instance)
             && let Err(error) = fs::remove_dir_all(&path)
             && error.kind() != io::ErrorKind::NotFound
         {

@@ -20,6 +20,7 @@ use coracle_runtime::{
     canonical_image_name, check_memory_limit,
 };
 use coracle_sandbox::absent::{absent, absent_exit};
+use coracle_sandbox::in_memory::MemoryDir;
 use coracle_sandbox::invocation::working_dir;
 use coracle_sandbox::open_files::OpenFiles;
 use coracle_sandbox::pod_files::one_component;
@@ -55,6 +56,9 @@ pub struct FunctionOptions {
     /// Whether usage includes the CPU time of functions. Turn this off under virtual time, where
     /// usage must not depend on the machine.
     pub measures_cpu: bool,
+    /// Whether Secrets and `medium: Memory` are outside `pods_dir`, in the machine's memory. Turn
+    /// this off under virtual time, where the disk is simulated too.
+    pub uses_tmpfs: bool,
     /// The runtime of all other pods. It also answers `Stats`, to which the host adds
     /// [`FunctionRuntime::usage`].
     pub other: Option<Arc<dyn Runtime>>,
@@ -74,6 +78,7 @@ pub struct FunctionRuntime {
     queue: Queue,
     this: Weak<Self>,
     pods_dir: PathBuf,
+    memory_dir: Option<MemoryDir>,
     _temporary: Option<tempfile::TempDir>,
 }
 
@@ -104,6 +109,7 @@ impl FunctionRuntime {
             functions,
             pods_dir,
             measures_cpu,
+            uses_tmpfs,
             other,
             volumes,
         } = options;
@@ -113,6 +119,9 @@ impl FunctionRuntime {
             let made = tempfile::TempDir::with_prefix(unique_prefix("coracle"))?;
             (made.path().to_owned(), Some(made))
         };
+        // No pod has this UID.
+        let memory_dir = uses_tmpfs.then(|| MemoryDir::temporary(pods_dir.join(".memory")));
+        let memory_dir = memory_dir.transpose()?;
         let environment = Environment {
             file_threads: host.budgets().part(FILE_THREADS, FILE_THREADS_MAX),
             host,
@@ -129,6 +138,7 @@ impl FunctionRuntime {
             environment,
             pods,
             pods_dir,
+            memory_dir,
             _temporary: temporary,
         }))
     }
@@ -192,7 +202,11 @@ impl FunctionRuntime {
     }
 
     fn dir(&self, pod: &Uid) -> Result<PodDir, CommandError> {
-        Ok(PodDir(self.pods_dir.join(one_component(pod.as_str())?)))
+        let name = one_component(pod.as_str())?;
+        Ok(PodDir {
+            path: self.pods_dir.join(name),
+            memory: self.memory_dir.as_ref().map(|dir| dir.pods().join(name)),
+        })
     }
 
     fn emit(&self, event: RuntimeEvent) {

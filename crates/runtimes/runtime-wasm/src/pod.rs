@@ -120,6 +120,9 @@ impl PodWorker {
                         .resize(&limits, now)
                         .map_err(RuntimeError::new)
                 });
+                if let (Ok(()), Some(usage)) = (&result, &self.node_files.usage) {
+                    usage.limit_memory(&id.container, &limits);
+                }
                 self.emit(RuntimeEvent::ContainerResized { id, result });
             }
             RuntimeCommand::StopContainer(id) => {
@@ -155,7 +158,12 @@ impl PodWorker {
 
     fn dir(&self) -> Result<PodDir, PodError> {
         let parent = self.shared.pods_dir.as_ref().ok_or(PodError::NoDisk)?;
-        Ok(PodDir(parent.join(one_component(self.uid.as_str())?)))
+        let name = one_component(self.uid.as_str())?;
+        let in_memory = self.shared.pods_dir_in_memory.as_ref();
+        Ok(PodDir {
+            path: parent.join(name),
+            memory: in_memory.map(|parent| parent.join(name)),
+        })
     }
 
     async fn create_sandbox(&mut self, sandbox: Sandbox) {
@@ -186,7 +194,14 @@ impl PodWorker {
             self.shared
                 .network
                 .add_pod(&sandbox, self.node_files.open.clone());
-            let usage = self.node_files.usage.get_or_insert_default();
+            let owner = self.owner().clone();
+            let new = || {
+                Arc::new(PodUsage::with_memory_from(
+                    &self.shared.memory_volumes,
+                    &owner,
+                ))
+            };
+            let usage = self.node_files.usage.get_or_insert_with(new);
             self.shared
                 .disk_usage
                 .lock()
@@ -219,7 +234,7 @@ impl PodWorker {
             container.wait().await;
         }
         if let Ok(dir) = self.dir() {
-            let path = dir.0.clone();
+            let path = dir.path.clone();
             if let Some(disk) = &self.shared.virtual_disk {
                 disk.forget(&path);
             }
@@ -437,7 +452,7 @@ impl PodWorker {
             return None;
         }
         let name = format!("{}.started", spec.id.container);
-        Some(self.dir().ok()?.0.join(one_component(&name).ok()?))
+        Some(self.dir().ok()?.path.join(one_component(&name).ok()?))
     }
 
     /// Returns the imports of a library that has started under the same conditions before.

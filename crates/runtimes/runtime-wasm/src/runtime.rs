@@ -25,6 +25,7 @@ use coracle_runtime::{
     OpenError, Opening, Pausing, ResetFlag, Responder, Runtime, RuntimeCommand, RuntimeError,
     RuntimeEvent, RuntimeHost, Serving, SessionSpec, StreamSpec, canonical_image_name,
 };
+use coracle_sandbox::in_memory::{self, MemoryDir};
 use coracle_sandbox::virtual_disk::NodeDisk;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
@@ -77,11 +78,14 @@ const STACK_BYTES_MAX: usize = 256 << 20;
 const PULLS_MAX: u64 = 4;
 /// The pods' copies of images may take the disk's size divided by this.
 const IMAGE_COPIES_DIVISOR: u64 = 2;
+/// The pods' volumes in memory may take the memory for guests divided by this.
+const MEMORY_VOLUMES_DIVISOR: u64 = 2;
 
 const PULL_SLOTS: Resource = Resource::counted("pull slots");
 const FILE_THREADS: Resource = Resource::counted("file threads");
 const TOOL_THREADS: Resource = Resource::counted("tool threads");
 const IMAGE_COPIES: Resource = Resource::bytes("unpacked images");
+const MEMORY_VOLUMES: Resource = Resource::bytes("volumes in memory");
 
 /// The Wasm runtime.
 ///
@@ -97,6 +101,8 @@ pub struct WasmRuntime {
     /// The temporary state directory, if any. It is owned here so that it is deleted with the
     /// runtime, not with the last task that uses it.
     temporary: Option<tempfile::TempDir>,
+    /// Owned here for the same reason. `None` under virtual time, or without a state directory.
+    memory_dir: Option<MemoryDir>,
 }
 
 /// The queues of the pods' workers. They can be unbounded because the agent waits for replies
@@ -144,6 +150,15 @@ impl WasmRuntime {
         if let Some(dir) = &pods_dir {
             directories::create_private_dir(dir).map_err(Error::io("create", dir))?;
         }
+        let memory_dir = state
+            .filter(|_| matches!(options.placement, Placement::Threads))
+            .map(|dir| dir.join("memory"))
+            .map(|dir| MemoryDir::temporary(dir.clone()).map_err(Error::io("create", &dir)))
+            .transpose()?;
+        // A full `tmpfs` would keep every new pod from getting its Secrets.
+        let tmpfs = memory_dir.as_ref().and_then(|_| in_memory::root());
+        let tmpfs_share = tmpfs.map_or(u64::MAX, |dir| share_of(disk_use(dir).capacity));
+        let memory_volumes_max = tmpfs_share.min(options.memory.limit() / MEMORY_VOLUMES_DIVISOR);
         let unloaded_dir = scratch_dir("unloaded")?;
         let budgets = host.budgets();
         let disk = pods_dir.as_deref().map(disk_use).unwrap_or_default();
@@ -223,6 +238,7 @@ impl WasmRuntime {
             fetcher,
             pull_slots: budgets.of(PULL_SLOTS, limit_with_share(PULLS_MAX)),
             image_copies: budgets.of(IMAGE_COPIES, copies_max),
+            memory_volumes: budgets.of(MEMORY_VOLUMES, memory_volumes_max),
             compiler: Arc::new(Compiler::new(
                 compiled,
                 unloaded_dir,
@@ -243,6 +259,7 @@ impl WasmRuntime {
             network: Arc::default(),
             symbolizer: Arc::default(),
             pods_dir,
+            pods_dir_in_memory: memory_dir.as_ref().map(MemoryDir::pods),
             virtual_disk: options.virtual_disk,
             volumes: options.volumes,
             disk_usage: Mutex::default(),
@@ -261,6 +278,7 @@ impl WasmRuntime {
             threads,
             _inline_guard: inline_guard,
             temporary,
+            memory_dir,
         }))
     }
 
@@ -744,6 +762,7 @@ impl Drop for WasmRuntime {
             shutdown::after_guests(pools, self.shared.slicing.clone(), shutdown::TIMEOUT);
             io.shutdown_background();
         }
+        drop(self.memory_dir.take());
         if let Some(Err(error)) = self.temporary.take().map(tempfile::TempDir::close) {
             tracing::warn!(%error, "cannot remove a temporary directory");
         }

@@ -69,6 +69,10 @@ pub(crate) struct Shared {
     pub(crate) network: Arc<Network>,
     /// The parent of the pods' directories. `None` if the node can write nowhere.
     pub(crate) pods_dir: Option<PathBuf>,
+    /// The same for their Secrets and their volumes in memory.
+    pub(crate) pods_dir_in_memory: Option<PathBuf>,
+    /// The bytes in those volumes.
+    pub(crate) memory_volumes: Budget,
     /// `None` unless time is virtual.
     pub(crate) virtual_disk: Option<NodeDisk>,
     /// `None` if the node holds no replicated volumes.

@@ -26,6 +26,7 @@ use coracle_runtime_wasm::Placement;
 use coracle_runtime_wasm::WASMTIME_VERSION;
 #[cfg(feature = "wasm")]
 use coracle_runtime_wasm::WasmRuntime;
+use coracle_sandbox::in_memory;
 use coracle_sandbox::open_files::{self, Descriptors};
 use coracle_sandbox::virtual_disk::NodeDisk;
 use coracle_volume::Volumes;
@@ -221,12 +222,13 @@ pub(super) async fn join(
                 Some(disk) => Some(disk.pods_dir()),
                 None => data_dir.map(|dir| dir.join("wasm").join("pods")),
             };
-            let measures_cpu = options.clock == ClusterClock::System;
+            let is_real = options.clock == ClusterClock::System;
             start_functions(
                 FunctionOptions {
                     functions,
                     pods_dir,
-                    measures_cpu,
+                    measures_cpu: is_real,
+                    uses_tmpfs: is_real,
                     volumes,
                     other,
                 },
@@ -374,6 +376,15 @@ fn protect(
         .chain(named)
         .map(absolute)
         .collect::<Result<_, _>>()?;
+    if process.settings.clock == ClusterClock::System {
+        if let Some(secrets) = in_memory::root() {
+            config.protected_paths.push(secrets.to_owned());
+        } else if cfg!(target_os = "linux") {
+            tracing::warn!(
+                "mounted Secrets are on the disk while their pods run; mount a tmpfs at /dev/shm to keep them in memory"
+            );
+        }
+    }
     // A pod that could write to the cache could run arbitrary native code.
     #[cfg(feature = "wasm")]
     config.protected_paths.extend(

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::sync::{Arc, Weak};
 
 use coracle_runtime::Footprint;
+use coracle_runtime::budget::Guard;
 use parking_lot::Mutex;
 
 /// A change would exceed a limit. This is the source of an error of kind
@@ -37,6 +38,8 @@ struct State {
     named: Footprint,
     /// The files that were unlinked while still open.
     unlinked: Vec<Arc<OpenInode>>,
+    /// Holds the usage in a budget of the node, for files that are in memory.
+    guard: Option<Guard>,
 }
 
 impl State {
@@ -44,10 +47,16 @@ impl State {
         // There is no notification when a file is finally closed, so check on every read of the
         // usage.
         self.unlinked.retain(|inode| inode.is_open());
-        self.unlinked
+        let used = self
+            .unlinked
             .iter()
             .filter_map(|inode| inode.0.lock().unlinked)
-            .fold(self.named, Footprint::plus)
+            .fold(self.named, Footprint::plus);
+        if let Some(guard) = &mut self.guard {
+            guard.shrink_to(used.bytes);
+            guard.overdraw(used.bytes - guard.amount());
+        }
+        used
     }
 }
 
@@ -57,6 +66,11 @@ impl DiskQuota {
             subject,
             state: Mutex::default(),
         }
+    }
+
+    /// Also counts the usage in a budget of the node, through an empty guard.
+    pub(super) fn charge_to(&self, guard: Guard) {
+        self.state.lock().guard = Some(guard);
     }
 
     pub(super) fn set_limit(&self, bytes: Option<u64>) {
@@ -87,6 +101,14 @@ impl DiskQuota {
                 limit,
             });
         }
+        if let Some(guard) = &mut state.guard
+            && let Err(exhausted) = guard.try_grow(amount.bytes)
+        {
+            return Err(Full {
+                subject: "the pod's volumes in memory (what the node has left)".to_owned(),
+                limit: guard.amount() + exhausted.available,
+            });
+        }
         state.named = state.named.plus(amount);
         Ok(())
     }
@@ -95,6 +117,10 @@ impl DiskQuota {
     pub(super) fn replace(&self, before: Footprint, after: Footprint) {
         let mut state = self.state.lock();
         state.named = state.named.plus(after).minus(before);
+        if state.guard.is_some() {
+            // This brings the guard up to date.
+            state.used();
+        }
     }
 
     /// Counts an unlinked file until its last descriptor closes.

@@ -9,12 +9,15 @@ use cap_std::ambient_authority;
 use cap_std::fs::Dir;
 use coracle_base::Collect as _;
 use coracle_runtime::budget::{self, Exhausted, Guard, Owner};
-use coracle_runtime::{ClaimsUsage, ContainerSpec, Footprint, GUEST_ROOT_BYTES_MAX, StorageUsage};
+use coracle_runtime::{
+    ClaimsUsage, ContainerSpec, Footprint, GUEST_ROOT_BYTES_MAX, Limits, StorageUsage,
+};
 use parking_lot::Mutex;
 
 use super::budget::DiskQuota;
 use super::ledger::{Ledger, Meter};
 use super::walk::measure_claims;
+use crate::virtual_disk::Medium;
 use crate::volume::{Identity, identity};
 
 /// The ledgers of the claims that this process's pods mount. The key includes the inode, because a
@@ -25,8 +28,10 @@ static CLAIMS: Mutex<BTreeMap<(PathBuf, Identity), Weak<Ledger>>> = Mutex::new(B
 /// disk.
 #[derive(Debug)]
 pub struct PodUsage {
-    /// The sum of the roots and the `emptyDir` volumes.
+    /// The sum of the roots and the `emptyDir` volumes on the disk.
     total: Arc<DiskQuota>,
+    /// The sum of the `emptyDir` volumes in memory.
+    in_memory: Arc<DiskQuota>,
     meters: Mutex<Meters>,
 }
 
@@ -39,6 +44,8 @@ struct Meters {
     /// Keyed by volume name.
     claims: BTreeMap<String, Claim>,
     image_copies: BTreeMap<ImageCopy, Guard>,
+    /// Keyed by container name.
+    memory_limits: BTreeMap<String, Option<u64>>,
 }
 
 /// Where a pod has a copy of an image's files.
@@ -57,25 +64,51 @@ struct Claim {
 impl Default for PodUsage {
     fn default() -> Self {
         let total = DiskQuota::new("the pod (the sum of its limits.ephemeral-storage)".to_owned());
+        let subject = "the pod's volumes in memory (the sum of its limits.memory)";
         Self {
             total: Arc::new(total),
+            in_memory: Arc::new(DiskQuota::new(subject.to_owned())),
             meters: Mutex::default(),
         }
     }
 }
 
 impl PodUsage {
+    /// Creates the usage of a pod whose volumes in memory count toward a budget of the node.
+    pub fn with_memory_from(budget: &budget::Budget, owner: &Owner) -> Self {
+        let usage = Self::default();
+        usage.in_memory.charge_to(budget.record(owner, 0));
+        usage
+    }
+
+    /// Records a container's memory limit. The volumes in memory may together hold as much as the
+    /// pod's containers may.
+    pub fn limit_memory(&self, container: &str, limits: &Limits) {
+        let mut meters = self.meters.lock();
+        meters
+            .memory_limits
+            .insert(container.to_owned(), limits.memory);
+        let mut known = meters.memory_limits.values();
+        let sum = known.try_fold(0_u64, |sum, limit| sum.checked_add((*limit)?));
+        self.in_memory.set_limit(limits.shared.memory.or(sum));
+    }
+
     /// Sets the limit of an `emptyDir` volume in bytes, and counts any files left in it from before
     /// a restart of the node.
     pub(crate) fn count_empty_dir(
         &self,
         volume: &str,
         directory: &Path,
+        medium: Medium,
         limit: Option<u64>,
     ) -> io::Result<()> {
+        let pod = match medium {
+            Medium::Disk => &self.total,
+            Medium::Memory => &self.in_memory,
+        };
         let new = || {
             let subject = format!("the volume {volume:?} (its sizeLimit)");
-            Meter::new(Arc::new(Ledger::ephemeral(subject, &self.total)))
+            Meter::new(Arc::new(Ledger::ephemeral(subject, pod)))
         };
         let meter = self
             .meters
@@ -132,6 +165,7 @@ impl PodUsage {
             .budget
             .set_limit(Some(spec.storage.container.unwrap_or(GUEST_ROOT_BYTES_MAX)));
         self.total.set_limit(spec.storage.pod);
+        self.limit_memory(&spec.id.container, &spec.limits);
         let last = self
             .meters
             .lock()
@@ -160,6 +194,8 @@ impl PodUsage {
 
     /// The usage of the files that are removed with the pod.
     pub fn ephemeral(&self) -> StorageUsage {
+        // This gives the node back the memory of unlinked files that have been closed since.
+        self.in_memory.used();
         let meters = self.meters.lock();
         let bytes =
             |(name, meter): (&String, &Meter)| (name.clone(), meter.ledger.budget.used().bytes);

@@ -91,7 +91,13 @@ fn a_walk_reports_what_it_cannot_read_but_not_what_is_gone() {
 fn a_file_that_grows_after_it_was_unlinked_counts_until_it_closes() {
     let top = tempfile::tempdir().unwrap();
     let pod = PodUsage::default();
-    pod.count_empty_dir("v", top.path(), Some(MIB)).unwrap();
+    pod.count_empty_dir(
+        "v",
+        top.path(),
+        crate::virtual_disk::Medium::Disk,
+        Some(MIB),
+    )
+    .unwrap();
     let empty = pod.ephemeral();
     let place = at(&pod, top.path(), "hidden");
     let file = Opened::new(&place).unwrap();

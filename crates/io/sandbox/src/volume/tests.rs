@@ -51,7 +51,7 @@ fn read(prepared: &Prepared, path: &str) -> io::Result<String> {
 #[test]
 fn rewriting_a_volume_replaces_exactly_its_files() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     let volume = dir.path().join("files/config");
     pod.write_volume(
         "config",
@@ -75,7 +75,7 @@ fn a_projected_file_gets_a_new_mode_even_if_its_contents_stay() {
     use std::os::unix::fs::PermissionsExt as _;
 
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     for mode in [0o644, 0o400] {
         let files = vec![VolumeFile {
             mode,
@@ -91,7 +91,7 @@ fn a_projected_file_gets_a_new_mode_even_if_its_contents_stay() {
 #[test]
 fn paths_that_lead_out_of_a_volume_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     for path in ["../a", "/etc/passwd", "", "a/../../b"] {
         let error = pod
             .write_volume("config", &VolumeSource::Files(vec![file(path, "1")]))
@@ -123,7 +123,7 @@ fn paths_that_lead_out_of_a_volume_are_refused() {
 #[test]
 fn a_mounted_file_and_the_termination_message_lie_in_the_root() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     pod.write_volume("config", &VolumeSource::Files(vec![file("app.yaml", "1")]))
         .unwrap();
     let prepared = prepare(
@@ -160,7 +160,7 @@ fn a_mounted_file_and_the_termination_message_lie_in_the_root() {
 fn the_working_directory_comes_first_and_a_read_only_root_leaves_the_termination_message_writable()
 {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     pod.write_volume("config", &VolumeSource::Files(vec![file("sub/a", "1")]))
         .unwrap();
     let mut spec = spec(vec![mount("/config", None)]);
@@ -205,7 +205,7 @@ fn the_working_directory_comes_first_and_a_read_only_root_leaves_the_termination
 #[test]
 fn the_files_of_a_root_count_as_the_containers_storage_until_it_starts_again() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     let mut spec = spec(Vec::new());
     for instance in [0, 0, 1] {
         spec.id.instance = instance;
@@ -223,7 +223,7 @@ fn the_files_of_a_root_count_as_the_containers_storage_until_it_starts_again() {
 fn a_missing_volume_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let error = prepare(
-        &PodDir(dir.path().into()),
+        &PodDir::from(dir.path().to_owned()),
         &spec(vec![mount("/config", None)]),
     )
     .unwrap_err();
@@ -234,7 +234,7 @@ fn a_missing_volume_is_named() {
 #[test]
 fn links_of_a_guest_lead_nowhere() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().join("pod"));
+    let pod = PodDir::from(dir.path().join("pod"));
     fs::write(dir.path().join("secret"), "secret").unwrap();
     pod.write_volume(
         "config",
@@ -261,7 +261,7 @@ fn links_of_a_guest_lead_nowhere() {
 #[test]
 fn projected_files_are_read_only_regardless_of_the_mount() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")]))
         .unwrap();
     let prepared = prepare(
@@ -281,7 +281,7 @@ fn projected_files_are_read_only_regardless_of_the_mount() {
 #[test]
 fn a_mounted_directory_stays_the_same_whatever_a_guest_puts_in_its_place() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().join("pod"));
+    let pod = PodDir::from(dir.path().join("pod"));
     let volume = dir.path().join("pod/volumes/config");
     pod.write_volume(
         "config",
@@ -315,7 +315,7 @@ fn a_mounted_directory_stays_the_same_whatever_a_guest_puts_in_its_place() {
 #[test]
 fn a_volume_may_be_the_root() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")]))
         .unwrap();
     let prepared = prepare(&pod, &spec(vec![mount("/", None)])).unwrap();
@@ -333,7 +333,7 @@ fn a_volume_may_be_the_root() {
 #[test]
 fn a_file_from_the_cluster_is_mounted_in_any_directory_and_keeps_its_contents() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().into());
+    let pod = PodDir::from(dir.path().to_owned());
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")]))
         .unwrap();
     let paths = ["/config/b", "/config/missing/b", "/b", "/etc/b"];
@@ -353,14 +353,14 @@ fn no_link_leads_a_writable_host_path_out_of_another() {
     let dir = tempfile::tempdir().unwrap();
     let top = dir.path().join("top");
     fs::create_dir_all(top.join("outer/sibling")).unwrap();
-    let pod = PodDir(dir.path().join("pod"));
+    let pod = PodDir::from(dir.path().join("pod"));
     let mut node = NodeFiles::default();
     let mut mounts = Vec::new();
     for (volume, path) in [("outer", "outer"), ("inner", "outer/inner")] {
         let source = VolumeSource::HostPath {
             path: top.join(path).to_str().unwrap().to_owned(),
             expects: String::new(),
-            protected: vec![pod.0.clone()],
+            protected: vec![pod.path.clone()],
             fs_group: None,
             size_limit: None,
         };
@@ -390,7 +390,7 @@ fn no_link_leads_a_writable_host_path_out_of_another() {
 fn no_field_of_a_pod_leads_to_a_protected_path() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path();
-    let pod = PodDir(dir.path().join("data/pod"));
+    let pod = PodDir::from(dir.path().join("data/pod"));
     pod.create().unwrap();
     fs::write(home.join("data/token"), "marker").unwrap();
     std::os::unix::fs::symlink("data", home.join("link")).unwrap();
@@ -473,7 +473,7 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
 #[test]
 fn a_backslash_in_a_manifest_makes_no_file_outside_the_root() {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().join("pod"));
+    let pod = PodDir::from(dir.path().join("pod"));
     let path = r"/..\..\..\..\out";
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")]))
         .unwrap();
@@ -498,8 +498,9 @@ fn a_backslash_in_a_manifest_makes_no_file_outside_the_root() {
 #[test]
 fn a_key_that_differs_only_in_case_never_takes_the_place_of_another() {
     let dir = tempfile::tempdir().unwrap();
-    let write =
-        |files| PodDir(dir.path().into()).write_volume("config", &VolumeSource::Files(files));
+    let write = |files| {
+        PodDir::from(dir.path().to_owned()).write_volume("config", &VolumeSource::Files(files))
+    };
     assert_eq!(
         write(vec![file("a", "1"), file("A", "2")]).is_ok(),
         cfg!(target_os = "linux")
@@ -534,7 +535,7 @@ fn a_host_path_shows_its_files_but_no_protected_one_under_any_spelling() {
             size_limit: None,
         },
     );
-    let prepared = PodDir(home.join("pod"))
+    let prepared = PodDir::from(home.join("pod"))
         .prepare(&spec(vec![mount("/host", None)]), &node)
         .unwrap();
     assert_eq!(read(&prepared, "/host/open").unwrap(), "1");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, lchown};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bollard::models::{ContainerCreateBody, DeviceMapping};
 use coracle_api::annotations::compose::{
@@ -65,15 +65,16 @@ pub(crate) fn take_devices(
     Ok(devices)
 }
 
-/// Gives the mounted files their owners. Returns those for which this process lacks the permission,
-/// relative to `directory`, which is the pod's.
+/// Relative paths of files, by the directory of their volume and the owner that they should have.
+type RemainingOwners = BTreeMap<(PathBuf, FileOwner), Vec<PathBuf>>;
+
+/// Gives the mounted files their owners. Returns those for which this process lacks the permission.
 pub(crate) fn change_owners(
     options: &ContainerOptions,
     spec: &ContainerSpec,
     volumes: &BTreeMap<String, Backing>,
-    directory: &Path,
-) -> Result<BTreeMap<FileOwner, Vec<PathBuf>>, ContainerError> {
-    let mut remaining: BTreeMap<FileOwner, Vec<PathBuf>> = BTreeMap::new();
+) -> Result<RemainingOwners, ContainerError> {
+    let mut remaining = RemainingOwners::new();
     for mount in &spec.mounts {
         let Some(owner) = options.file_owners.get(&mount.path) else {
             continue;
@@ -96,9 +97,12 @@ pub(crate) fn change_owners(
         if is_owned || lchown(&file, Some(owner.user), Some(owner.group)).is_ok() {
             continue;
         }
-        let base = fs::canonicalize(directory).map_err(|error| failed(&error))?;
-        let relative = file.strip_prefix(base).map_err(|error| failed(&error))?;
-        remaining.entry(*owner).or_default().push(relative.into());
+        let base = fs::canonicalize(volume).map_err(|error| failed(&error))?;
+        let relative = file.strip_prefix(&base).map_err(|error| failed(&error))?;
+        remaining
+            .entry((base, *owner))
+            .or_default()
+            .push(relative.into());
     }
     Ok(remaining)
 }

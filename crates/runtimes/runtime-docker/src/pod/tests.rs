@@ -46,7 +46,7 @@ impl Node {
         });
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let host = Arc::new(FakeHost::default());
-        let shared = Arc::new(Shared::new(options, "unused".into(), host));
+        let shared = Arc::new(Shared::new(options, "unused".into(), "unused".into(), host));
         Self { engine, shared }
     }
 

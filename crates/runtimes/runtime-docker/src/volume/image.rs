@@ -51,7 +51,7 @@ pub(crate) async fn create(
     policy: PullPolicy,
     logins: Vec<Login>,
 ) -> Result<Backing, DockerError> {
-    let parent = shared.pod_dir(pod)?.0.join("images");
+    let parent = shared.pod_dir(pod)?.path.join("images");
     let directory = parent.join(one_component(volume)?);
     if tokio::fs::try_exists(&directory)
         .await

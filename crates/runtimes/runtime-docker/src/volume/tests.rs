@@ -13,7 +13,10 @@ fn file(path: &str, contents: &'static str) -> VolumeFile {
 
 fn pod() -> (tempfile::TempDir, PodDir) {
     let dir = tempfile::tempdir().unwrap();
-    let pod = PodDir(dir.path().join("uid"));
+    let pod = PodDir {
+        path: dir.path().join("uid"),
+        memory: dir.path().join("memory"),
+    };
     pod.create(&Sandbox::new(
         RuntimeKind::Container,
         "uid".into(),
@@ -183,13 +186,13 @@ fn a_container_gets_hosts_resolv_conf_and_a_termination_message_file() {
         ["/etc/hosts", "/etc/resolv.conf", "/dev/termination-log"]
     );
     assert!(
-        fs::read_to_string(pod.0.join("hosts"))
+        fs::read_to_string(pod.path.join("hosts"))
             .unwrap()
             .contains("10.42.0.2\tuid\n")
     );
     assert_eq!(pod.termination_message("web", 0), None);
     fs::write(
-        pod.0.join("containers/web-0/termination-message"),
+        pod.path.join("containers/web-0/termination-message"),
         "goodbye",
     )
     .unwrap();
@@ -368,4 +371,16 @@ fn a_protected_path_is_refused_under_any_name_and_covered_below_a_mount() {
             .unwrap_err()
             .contains("Bidirectional")
     );
+}
+
+#[test]
+fn a_secret_is_in_memory_unless_a_container_may_already_have_it_from_the_disk() {
+    let (_dir, pod) = pod();
+    let secret = VolumeSource::SecretFiles(vec![file("password", "new")]);
+    let earlier = write(&pod, vec![file("password", "old")]);
+    for (name, directory) in [("config", earlier), ("other", pod.memory.join("other"))] {
+        let backing = pod.write_volume(name, &secret, None).unwrap();
+        assert_eq!(fs::read(directory.join("password")).unwrap(), b"new");
+        assert_eq!(backing, Backing::Projected(directory));
+    }
 }

@@ -62,6 +62,7 @@ async fn a_namespace_whose_file_calls_hang_does_not_hold_up_another() {
         functions: BTreeMap::new(),
         pods_dir: None,
         measures_cpu: false,
+        uses_tmpfs: false,
         other: None,
         volumes: Some(Arc::<HangingVolumes>::clone(&volumes)),
     };

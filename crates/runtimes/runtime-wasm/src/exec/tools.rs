@@ -484,7 +484,9 @@ mod tests {
             "web",
         );
         spec.storage.container = Some(64 << 10);
-        let prepared = PodDir(dir.path().into()).prepare(&spec, &node).unwrap();
+        let prepared = PodDir::from(dir.path().to_owned())
+            .prepare(&spec, &node)
+            .unwrap();
         let mut header = tar::Header::new_gnu();
         header.set_size(100 << 10);
         header.set_mode(0o644);
@@ -515,7 +517,7 @@ mod tests {
 
         let dir = tempfile::tempdir().unwrap();
         let home = dir.path();
-        let pod = PodDir(dir.path().join("data/pod"));
+        let pod = PodDir::from(dir.path().join("data/pod"));
         let mut node = NodeFiles::default();
         pod.create().unwrap();
         std::fs::write(home.join("data/token"), "marker").unwrap();

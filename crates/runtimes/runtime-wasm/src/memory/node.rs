@@ -165,7 +165,7 @@ impl NodeMemory {
         above_request(accounts.map(|account| account.excess()).max())
     }
 
-    pub(super) fn limit(&self) -> u64 {
+    pub(crate) fn limit(&self) -> u64 {
         self.limit.load(Ordering::Relaxed)
     }
 

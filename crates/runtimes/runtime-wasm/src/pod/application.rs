@@ -259,7 +259,7 @@ fn load(
     // Keep this outside the containers' directories, because an image's files do not count toward
     // the pod's disk usage.
     let directory = dir
-        .0
+        .path
         .join("components")
         .join(one_component(&spec.id.container)?);
     let emptied = directories::remove_dir(&directory)

@@ -1,12 +1,13 @@
 //! Disk limits, for guests of each version of WASI.
 
 use std::fs;
+use std::sync::Arc;
 
 use coracle_runtime::{
     ContainerId, ContainerSpec, Footprint, RuntimeCommand, RuntimeEvent, StorageLimits,
     VolumeSource,
 };
-use coracle_runtime_wasm::WasmOptions;
+use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::mounts::{PROGRAMS, check, mount, world, write};
@@ -320,4 +321,45 @@ fn a_stream_names_the_cause_of_its_failure_and_takes_writes_again_when_there_is_
             .log(&id, "stderr")
             .starts_with("coracle: no space left")
     );
+}
+
+/// Runs steps in a container that has two volumes in memory, at `/a` and `/b`.
+fn run_in_memory(world: &World, memory_limit: Option<u64>, steps: &[&str]) -> String {
+    world.runtime.import("wasi1", everything()).unwrap();
+    for name in ["a", "b"] {
+        let source = VolumeSource::EmptyDir {
+            size_limit: None,
+            in_memory: true,
+        };
+        write(world, name, source);
+    }
+    let mut spec = spec("wasi1");
+    spec.args = ["steps"].iter().chain(steps).map(|&it| it.into()).collect();
+    spec.mounts = vec![mount("a", "/a"), mount("b", "/b")];
+    spec.limits.memory = memory_limit;
+    let id = spec.id.clone();
+    world.create(spec).unwrap();
+    world.start(&id).unwrap();
+    assert_eq!(world.exit(&id).code, 0, "{}", world.log(&id, "stderr"));
+    world.log(&id, "stdout").replace('\n', " ")
+}
+
+#[needs_wasm_targets]
+#[test]
+fn volumes_in_memory_together_stay_within_the_pods_memory_limit_and_the_nodes_budget() {
+    let steps = [
+        "write:1:/a/x",
+        "resize:9000:/a/x",
+        "write:1:/b/x",
+        "resize:9000:/b/x",
+        "remove:/a/x",
+        "resize:9000:/b/x",
+    ];
+    let limited = run_in_memory(&World::new(), Some(16 * MIB), &steps);
+    assert_eq!(limited, "ok ok ok full ok ok ");
+
+    let mut options = WasmOptions::default();
+    options.memory = Arc::new(NodeMemory::new(40 * MIB));
+    let unlimited = run_in_memory(&World::with(options), None, &steps);
+    assert_eq!(unlimited, "ok ok ok full ok ok ");
 }

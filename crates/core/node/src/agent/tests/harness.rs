@@ -873,7 +873,8 @@ impl Harness {
     }
 
     pub(super) fn volume(&self, name: &str) -> Vec<String> {
-        let VolumeSource::Files(files) = &self.volumes[name] else {
+        let (VolumeSource::Files(files) | VolumeSource::SecretFiles(files)) = &self.volumes[name]
+        else {
             panic!("{name} has no files")
         };
         files

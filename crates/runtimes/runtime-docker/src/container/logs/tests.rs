@@ -33,6 +33,7 @@ async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
     let shared = Arc::new(Shared::new(
         options,
         directory.path().into(),
+        directory.path().join("memory"),
         Arc::clone(&host) as _,
     ));
     shared.engine.connect().await.unwrap();
