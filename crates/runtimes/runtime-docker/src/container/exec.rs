@@ -176,7 +176,8 @@ mod tests {
             _ => (404, br#"{"message":"No such exec instance"}"#.to_vec()),
         });
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
-        let shared = Shared::new(options, "unused".into(), Arc::new(FakeHost::default()));
+        let host = Arc::new(FakeHost::default());
+        let shared = Shared::new(options, "unused".into(), "unused".into(), host);
         let id = ContainerId {
             pod: "uid".into(),
             container: "web".into(),
