@@ -258,20 +258,26 @@ fn without_the_host_network_an_engine_in_another_network_serves_no_ports() {
 
 fn a_member_with_a_new_data_directory_runs_containers_beside_its_old_network() {
     let docker = Docker::new();
-    let arguments = ["--name", &docker.node, "--docker", docker.socket()];
-    let mut cluster = Cluster::with(&Options {
-        arguments: &arguments,
-        ..Options::default()
-    });
+    let mut cluster = Cluster::up();
     cluster.coracle(&["snapshot", "save", "backup"]).ok();
-    cluster.kill();
-    std::fs::rename(cluster.data_dir(), cluster.path("lost")).expect("the data is moved");
-    cluster
-        .coracle(&["snapshot", "restore", "backup", "--data-dir", "data"])
-        .ok();
-
+    // The backup does not have this machine's Node, so each start reserves a network for it.
     let listen = format!("{}:0", cluster.ip());
-    cluster.start(&[&arguments[..], &["--listen", &listen]].concat());
+    let arguments = [
+        "--name",
+        &docker.node,
+        "--docker",
+        docker.socket(),
+        "--listen",
+        &listen,
+    ];
+    for lost in ["lost-1", "lost-2"] {
+        cluster.kill();
+        std::fs::rename(cluster.data_dir(), cluster.path(lost)).expect("the data is moved");
+        cluster
+            .coracle(&["snapshot", "restore", "backup", "--data-dir", "data"])
+            .ok();
+        cluster.start(&arguments);
+    }
     create(
         &cluster,
         &pod("web", "exec sleep 100000", &json!({}), &json!({})),

@@ -16,8 +16,8 @@ tests! {
     the_first_archive_opens: [Program("tar")],
 }
 
-/// The releases, oldest first. Their feature levels are 2, 3 and 1.
-const RELEASES: [&str; 3] = ["7968caa8", "a7ad2ffd", "70693264"];
+/// The releases, oldest first. Their feature levels are 2, 2, 3 and 1.
+const RELEASES: [&str; 4] = ["7968caa8", "51fb3390", "a7ad2ffd", "70693264"];
 /// The releases that had no scheduled backups yet.
 const WITHOUT_SCHEDULE: [&str; 2] = ["7968caa8", "51fb3390"];
 const FORMER_NAMES: [&str; 4] = [

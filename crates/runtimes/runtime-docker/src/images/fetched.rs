@@ -389,6 +389,7 @@ mod tests {
             id: number.to_string(),
             repository: String::new(),
             access: private(),
+            own_names: BTreeSet::new(),
         });
         fetched.state.lock().records.extend(records);
         fetched.state.lock().records[1].access = ImageAccess::PUBLIC;

@@ -344,11 +344,11 @@ fn a_start_replaces_a_damaged_mirror() {
 }
 
 #[test]
-fn a_copy_of_the_previous_format_is_refused_and_does_not_count_as_damaged() {
+fn a_copy_of_an_unknown_format_is_refused_and_does_not_count_as_damaged() {
     let disk = FaultyDisk::new(0);
     Running::create(&disk);
     let directory = DataDirectory::of_volume(&disk.files(), Path::new(PATH));
-    directory.write("index", &[1, 0]).unwrap();
+    directory.write("index", &[3, 0]).unwrap();
     let error = Running::open(&disk).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unusable);
     assert!(error.to_string().contains("another version"), "{error}");
