@@ -10,6 +10,7 @@ pub(crate) mod machines;
 pub(crate) mod members;
 pub(crate) mod releases;
 pub(crate) mod revocation;
+pub(crate) mod silence;
 pub(crate) mod stopping;
 pub(crate) mod upgrade;
 pub(crate) mod workers;
@@ -26,6 +27,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     machines::TESTS,
     members::TESTS,
     revocation::TESTS,
+    silence::TESTS,
     stopping::TESTS,
     releases::TESTS,
     upgrade::TESTS,

@@ -4,6 +4,7 @@ pub(crate) mod bridges;
 pub(crate) mod dns;
 pub(crate) mod grpc;
 pub(crate) mod guest_sockets;
+pub(crate) mod held;
 pub(crate) mod host_network;
 pub(crate) mod network;
 pub(crate) mod services;
@@ -13,6 +14,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     dns::TESTS,
     grpc::TESTS,
     guest_sockets::TESTS,
+    held::TESTS,
     host_network::TESTS,
     network::TESTS,
     services::TESTS,

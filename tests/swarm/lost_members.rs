@@ -1,7 +1,7 @@
-//! With default settings, the pods of a lost member are replaced in seconds, and no others are.
+//! With default settings, the pods of a lost member are replaced, and no others are.
 
 use coracle_api::typed::Pod;
-use coracle_swarm::{Propagation, Side, TestCluster, Wants, Who};
+use coracle_swarm::{Propagation, Script, Side, TestCluster, Wants, Who};
 use serde_json::Value;
 
 use crate::{mins, ready_pods, secs};
@@ -51,6 +51,11 @@ fn has_event(c: &TestCluster, reason: &str, name: &str) -> bool {
 /// Applies workloads while only `node-1` takes pods. There are three nodes.
 fn on_the_first_node(workloads: &str) -> TestCluster {
     let mut c = TestCluster::members(1).nodes(3).build();
+    let stateless = Script {
+        is_stateless: true,
+        ..Script::runs()
+    };
+    c.script("v1", stateless);
     c.apply("node/node-2 spec.unschedulable=true\nnode/node-3 spec.unschedulable=true");
     c.apply(workloads);
     c.run_for(secs(10));
@@ -155,7 +160,7 @@ fn a_full_quota_does_not_delay_the_replacement_of_an_evicted_pod() {
     let mut c =
         on_the_first_node("resourcequota/one spec.hard.pods=\"1\"\ndeployment/web replicas=1");
     c.kill_node("node-1");
-    c.run_until_within(secs(15), |c| ready_beside(c, "node-1") == 1);
+    c.run_until_within(secs(35), |c| ready_beside(c, "node-1") == 1);
 }
 
 #[test]
@@ -355,7 +360,7 @@ fn a_recreating_rollout_does_not_wait_for_a_pod_that_is_given_up() {
         c.kill_node("node-1");
         c.run_for(delay);
         c.apply("deployment/web image=v2");
-        c.run_for(secs(20));
+        c.run_for(secs(35));
         let deployment = c.get("deployment/web").unwrap();
         assert_eq!(deployment["status"]["updatedReplicas"], 1, "{delay:?}");
         assert_eq!(ready_pods(&c), 1, "{delay:?}");

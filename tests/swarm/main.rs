@@ -10,6 +10,7 @@ mod crashes;
 mod crds;
 mod deletion;
 mod determinism;
+mod dropouts;
 mod handover;
 mod jobs;
 mod lost_members;

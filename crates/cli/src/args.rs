@@ -249,7 +249,8 @@ pub(crate) struct Up {
     /// 8s in a new cluster
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Cluster-wide")]
     pub(crate) node_grace: Option<u64>,
-    /// How long pods stay bound to a lost node, up to 1d. Unless set, 2s, or 30s with a stand-in
+    /// How long pods stay bound to a lost node, up to 1d. Unless set, until it has been silent
+    /// for 30s
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Cluster-wide")]
     pub(crate) pod_toleration: Option<u64>,
     /// Reject new `externalIPs` on Services, even from administrators

@@ -177,9 +177,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// Sets how long pods without their own toleration stay bound to a lost node, up to a day. The
-    /// default is 2 seconds on a member, and Kubernetes' 300 on a fake node. The setting is
-    /// persistent and applies to the whole cluster.
+    /// Sets how long pods without their own toleration stay bound to a lost node, up to a day. By
+    /// default, they stay until a member has been silent for 30 seconds in all, and for Kubernetes'
+    /// 300 on a fake node. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn pod_toleration(mut self, toleration: Duration) -> Self {
         self.config
@@ -222,6 +222,10 @@ impl ClusterBuilder {
 
     /// Sets how long [`Self::start`] waits before it fails. The default is 30 seconds. In a cluster
     /// of several machines, this includes waiting for a majority of the voters.
+    ///
+    /// A member that restarts and finds no majority does not fail. It starts the pods that it ran
+    /// before after five seconds, and is returned when this time is over. Its plugins take calls,
+    /// and everything that needs a majority fails until the others are back.
     #[must_use]
     pub fn start_timeout(mut self, timeout: Duration) -> Self {
         self.config.start_timeout = Some(timeout);

@@ -289,6 +289,6 @@ pub mod health {
         Advice, BackupState, Backups, BudgetUsage, Certificate, ClusterAddress, CopyRecord,
         CopyState, Explanation, HealthSummary, Holder, Incident, Log, Machine, Member, Members,
         NodePort, Overview, Problem, Role, Section, TimelineEntry, UnhealthyObject, Verdict,
-        VolumeRecord, WorkloadRisk,
+        VolumeRecord, WorkloadFailover, WorkloadRisk,
     };
 }

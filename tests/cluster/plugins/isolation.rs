@@ -2,6 +2,8 @@
 
 use axum::Router;
 use axum::routing::get;
+use coracle_api::typed::Pod;
+use coracle_api::workload::pod::STATELESS;
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -592,4 +594,23 @@ async fn a_plugin_that_has_connected_during_its_initialization_connects_again() 
     assert_eq!(attempt(&plugin, "connect", "web:80").await, "80");
     assert_denied(&plugin, "connect", "other:80").await;
     cluster.shutdown().await.unwrap();
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn a_plugin_counts_as_stateless_until_it_creates_a_file() {
+    let cluster = virtual_cluster(1).await;
+    let plugin = tenant(&cluster, "acme/tenant").disk(1 << 20).deploy();
+    let plugin = plugin.await.unwrap();
+    let until = async |status: &str| {
+        let holds = async || {
+            let pods = labeled(&cluster, "/api/v1", "pods").await;
+            let conditions = Pod(&pods[0]).status().conditions();
+            (conditions.of_type(STATELESS).status() == status).then_some(())
+        };
+        eventually("the condition has changed", TIMEOUT, holds).await;
+    };
+    until("True").await;
+    assert_eq!(attempt(&plugin, "write", "1000").await, "1000");
+    until("False").await;
 }

@@ -14,6 +14,7 @@ tests! {
     a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_directory: [Members(3)],
     a_move_that_loses_either_machine_loses_no_file: [Members(3)],
     a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files: [Members(3)],
+    a_second_restore_does_not_wait_for_the_pod_on_the_machine_that_the_first_has_left: [Members(3)],
     pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed: [],
 }
 
@@ -373,6 +374,23 @@ fn a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files()
     until_runs(&new, "new");
     assert!(directory(&new).starts_with(new.data_dir()));
     check_files(&directory(&new));
+}
+
+fn a_second_restore_does_not_wait_for_the_pod_on_the_machine_that_the_first_has_left() {
+    let [a, b, mut c] = with_claim();
+    a.coracle(&["snapshot", "save", "a.backup"]).ok();
+    c.kill();
+    a.wait("the machine is lost", "/api/v1/nodes/c", |node| {
+        node.to_string().contains("NodeStatusUnknown")
+    });
+    for (name, machine) in [("b", &b), ("a", &a)] {
+        a.coracle(&[
+            "volume", "restore", "data", "--from", "a.backup", "--to", name,
+        ])
+        .ok();
+        assert!(directory(&a).starts_with(machine.data_dir()));
+        check_files(&directory(&a));
+    }
 }
 
 fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {

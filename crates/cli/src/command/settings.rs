@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use coracle_api::cluster::settings::{FAST_NODE_GRACE, FAST_TOLERATION};
 use coracle_routes::table::{ChangeSettings, GetSettings};
 use coracle_routes::types::SettingsChange;
 use indicatif::HumanBytes;
@@ -56,15 +55,8 @@ pub(crate) async fn run(args: Settings) -> Result<()> {
     };
     let show = |name: &str, value: &str| print_line(&format!("{name:<27}{value}"));
     let show_seconds = |name, seconds: u64| show(name, &format!("{seconds}s"));
-    let show_timing = |name, seconds: Option<u64>, default: Duration| {
-        show_seconds(name, seconds.unwrap_or(default.as_secs()));
-    };
-    show_timing("node-grace", settings.node_grace_seconds, FAST_NODE_GRACE);
-    show_timing(
-        "pod-toleration",
-        settings.pod_toleration_seconds,
-        FAST_TOLERATION,
-    );
+    show_seconds("node-grace", settings.member_grace().as_secs());
+    show_seconds("pod-toleration", settings.member_toleration().as_secs());
     show_seconds("voter-silence", settings.voter_silence_seconds);
     show(
         "deny-service-external-ips",

@@ -12,7 +12,7 @@ use coracle_routes::types::StatusParameters;
 use coracle_why::time::relative;
 use coracle_why::{
     BackupState, Backups, BudgetUsage, ClusterAddress, HealthSummary, Machine, Members, Overview,
-    Role, Section, UnhealthyObject, VolumeRecord, WorkloadRisk,
+    Role, Section, UnhealthyObject, VolumeRecord, WorkloadFailover, WorkloadRisk,
 };
 use indicatif::HumanBytes;
 
@@ -118,6 +118,8 @@ fn print(connection: &Connection, status: &Status, overview: &Overview) {
     section("Failing", failures);
     let risks = risk_lines(connection, status, &overview.workload_risks);
     section("At risk", risks);
+    let failovers = failover_lines(connection, status, &overview.failovers);
+    section("Failover", failovers);
     let volumes = overview.volumes.as_deref().unwrap_or_default();
     section("Volumes", volume_lines(volumes, &overview.claim_risks));
     if let Some(backups) = &overview.backups {
@@ -214,24 +216,55 @@ fn backup_lines(backups: &Backups, now: SystemTime) -> Vec<String> {
 }
 
 fn risk_lines(connection: &Connection, status: &Status, risks: &[WorkloadRisk]) -> Vec<String> {
-    let limit = |shown| if status.all { usize::MAX } else { shown };
-    let shown = risks.iter().take(limit(RISKS_SHOWN));
-    let lines = shown.map(|risk| {
-        let mut subjects = risk.subjects.clone();
-        let hidden = subjects.split_off(subjects.len().min(limit(SUBJECTS_SHOWN)));
-        subjects.extend((!hidden.is_empty()).then(|| format!("and {} more", hidden.len())));
-        let line = format!(
-            "without {}: {}{}: {}",
-            risk.node,
-            subjects.join(", "),
-            connection.namespace_flag(&risk.namespace),
-            risk.cause
-        );
+    let lines = risks.iter().map(|risk| {
+        let subjects = subject_list(connection, status, &risk.namespace, &risk.subjects);
+        let line = format!("without {}: {subjects}: {}", risk.node, risk.cause);
         paint(Tone::Warning, &line)
     });
-    let more = (risks.len() > limit(RISKS_SHOWN))
-        .then(|| "`coracle status --all` shows the others.".to_owned());
-    lines.chain(more).collect()
+    first_lines(status, lines.collect())
+}
+
+fn failover_lines(
+    connection: &Connection,
+    status: &Status,
+    failovers: &[WorkloadFailover],
+) -> Vec<String> {
+    let lines = failovers.iter().map(|failover| {
+        let subjects = subject_list(connection, status, &failover.namespace, &failover.subjects);
+        match failover.patience_seconds {
+            Some(seconds) => format!("replaced after {seconds}s of silence: {subjects}"),
+            None if failover.has_stand_in => format!("a stand-in within seconds: {subjects}"),
+            None => format!("each pod waits for its machine: {subjects}"),
+        }
+    });
+    first_lines(status, lines.collect())
+}
+
+/// Lists workloads of one namespace. Without `--all`, it names only the first ones.
+fn subject_list(
+    connection: &Connection,
+    status: &Status,
+    namespace: &str,
+    subjects: &[String],
+) -> String {
+    let mut shown = subjects.to_vec();
+    if !status.all && shown.len() > SUBJECTS_SHOWN {
+        shown.truncate(SUBJECTS_SHOWN);
+        shown.push(format!("and {} more", subjects.len() - SUBJECTS_SHOWN));
+    }
+    format!(
+        "{}{}",
+        shown.join(", "),
+        connection.namespace_flag(namespace)
+    )
+}
+
+fn first_lines(status: &Status, mut lines: Vec<String>) -> Vec<String> {
+    if !status.all && lines.len() > RISKS_SHOWN {
+        lines.truncate(RISKS_SHOWN);
+        lines.push("`coracle status --all` shows the others.".to_owned());
+    }
+    lines
 }
 
 /// Explains how to regain quorum without losing data, and then suggests recovery as a last resort.

@@ -4,6 +4,7 @@
 //! Source of the rules: <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>.
 
 pub mod data;
+pub mod host_path;
 pub mod kept;
 
 use std::collections::BTreeMap;

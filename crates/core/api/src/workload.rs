@@ -1,6 +1,7 @@
 //! Rules about pods and Jobs on which the API server, the controllers and the node must agree.
 
 pub mod cron;
+pub mod end;
 pub mod indexes;
 pub mod pod;
 pub mod shutdown;

@@ -106,5 +106,6 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(relocation::handover::HandoverController::default()),
         Box::new(relocation::stand_in::StandInController),
         Box::new(relocation::rebalance::RebalanceController::default()),
+        Box::new(storage::host_path::HostPathController),
     ]
 }

@@ -9,6 +9,7 @@
 //! [`reason_to_stay`] looks at one pod. [`staying_pods`] looks at several, whose replacements
 //! compete for the room on the other nodes.
 
+mod patience;
 mod references;
 
 use std::collections::BTreeMap;
@@ -22,23 +23,25 @@ use coracle_api::resources::{
 };
 use coracle_api::storage::data::{DataVolume, Place, PodData, Source};
 use coracle_api::typed::{
-    Job, PersistentVolume, PersistentVolumeClaim, Pod, PodDisruptionBudget, Workload, seconds,
+    Job, PersistentVolume, PersistentVolumeClaim, Pod, PodDisruptionBudget, Workload,
 };
 use coracle_api::well_known::MOVING_ANNOTATION;
-use coracle_api::workload::pod::{DISRUPTION_TARGET, is_terminal};
-use coracle_api::workload::taint::{Taint, UNREACHABLE, UNSCHEDULABLE, tolerations_of};
+use coracle_api::workload::end::PodEnd;
+use coracle_api::workload::pod::{STATELESS, is_terminal};
+use coracle_api::workload::taint::{Taint, UNSCHEDULABLE, tolerations_of};
 use coracle_api::{Fields, Object, ObjectKey, Quantity};
 use coracle_scheduler::Forecast;
 pub use coracle_scheduler::Stay;
 use coracle_store::View;
 use serde_json::Value;
 
+pub use self::patience::{Takeover, takeover};
+pub(crate) use self::patience::{Toleration, is_isolated, patience};
 use crate::batch::job::is_last_attempt;
 use crate::node::NodeHealth;
-use crate::node_lifecycle::taint_eviction::EVICTED;
 use crate::object::{selecting, uncached_value_of};
 use crate::pod::Move;
-use crate::relocation::{allowed_surge, controller_of};
+use crate::relocation::{allowed_surge, controller_of, pods_of, replicas_of};
 
 /// Why a pod would leave its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +73,8 @@ pub fn reason_to_stay(view: &View, pod: &Object, occasion: Occasion) -> Option<S
         Occasion::Rebalancing => subject.cost_of_rebalancing(),
         // A replicated claim rejects the old pod's writes once it has failed over, so the
         // replacement does not have to wait until that pod has stopped.
-        Occasion::Loss | Occasion::Stop if subject.is_fenced() => None,
+        Occasion::Loss if subject.is_fenced() => subject.toleration(),
+        Occasion::Stop if subject.is_fenced() => None,
         Occasion::Loss => subject.must_stop_first().or_else(|| subject.toleration()),
         Occasion::Stop => subject.lack_of_handover(),
     })
@@ -134,25 +138,24 @@ pub(crate) fn forecast_without<'a>(view: &'a View, node: &str) -> Forecast<'a> {
     forecast
 }
 
-/// Whether a deleted pod is on a lost member, and may be replaced although it might still be
-/// running there.
+/// Whether a deleted pod is [given up](PodEnd::GivenUp), and may be replaced although it might still
+/// be running.
 ///
 /// A deleted pod normally remains until its node confirms that it has stopped. A lost node cannot
 /// do that, so a controller that waited for the pod would wait until the machine returns.
 pub(crate) fn is_given_up(view: &View, pod: &Object) -> bool {
+    pod.key().resource == PODS && may_be_given_up(view, pod) && view.end_of(pod) == PodEnd::GivenUp
+}
+
+/// Whether a pod has been deleted on a lost member, and only its patience speaks against giving it
+/// up.
+pub(crate) fn may_be_given_up(view: &View, pod: &Object) -> bool {
     let is_lost = |node: Arc<NodeHealth>| node.is_down_member() && node.evicts;
-    if pod.key().resource != PODS
-        || !pod.is_terminating()
-        || !NodeHealth::under(view, pod).is_some_and(is_lost)
-    {
+    if !pod.is_terminating() || !NodeHealth::under(view, pod).is_some_and(is_lost) {
         return false;
     }
     let subject = Subject::new(view, pod);
-    let conditions = Pod(&subject.value).status().conditions();
-    let is_evicted = conditions.of_type(DISRUPTION_TARGET).reason() == EVICTED;
-    subject.data_left_behind().is_none()
-        && subject.must_stop_first().is_none()
-        && (is_evicted || subject.toleration().is_none())
+    subject.data_left_behind().is_none() && subject.must_stop_first().is_none()
 }
 
 /// Whether a move would leave the pod's data behind, or give that data a second writer.
@@ -306,20 +309,33 @@ impl<'a> Subject<'a> {
     /// Returns a reason if the pod tolerates a lost node for longer than the default, which means
     /// that its author wants it to stay there.
     fn toleration(&self) -> Option<Stay> {
-        let taint = Taint {
-            key: UNREACHABLE.into(),
-            effect: "NoExecute".into(),
-            ..Taint::default()
-        };
-        let tolerations = tolerations_of(self.pod);
-        if !taint.is_tolerated(&tolerations) {
-            return None;
-        }
-        let Some(time) = taint.toleration_seconds(&tolerations).map(seconds) else {
-            return Some(Stay::NeverEvicted);
-        };
         let default = KUBERNETES_TOLERATION.max(self.view.settings().pod_toleration());
-        (time > default).then_some(Stay::LongToleration(time))
+        match Toleration::of_lost_node(self.view, self.pod) {
+            Toleration::Default => None,
+            Toleration::Own(time) => (time > default).then_some(Stay::LongToleration(time)),
+            Toleration::Unlimited => Some(Stay::NeverEvicted),
+        }
+    }
+
+    /// Whether a second pod is known to do no harm beside this one, and to hold nothing that its
+    /// deletion would lose.
+    ///
+    /// A workload with several replicas has to cope with both already. A single replica may be a
+    /// queue in memory, or a script that must run once, unless its node reports that it is not.
+    fn runs_well_twice(&self, set: &Object) -> bool {
+        // During a rollout, a set has only some of its Deployment's replicas.
+        let workload = controller_of(self.view, set).unwrap_or(set);
+        let is_stateless =
+            |pod: &Value| Pod(pod).status().conditions().of_type(STATELESS).is_true();
+        // The new pod of a rollout may be bound to a machine that has just died. It has served
+        // nobody, and only its predecessor can say what kind of program it is.
+        let succeeds_stateless = || {
+            let mut siblings = pods_of(self.view, workload).into_iter();
+            Pod(&self.value).status().start_time().is_none()
+                && siblings.any(|pod| is_stateless(&uncached_value_of(pod)))
+        };
+        replicas_of(workload) > 1
+            || (!self.data.has_empty_dir && (is_stateless(&self.value) || succeeds_stateless()))
     }
 
     /// Returns why the pod cannot get a stand-in. A stand-in runs at the same time as the pod, so
@@ -329,8 +345,11 @@ impl<'a> Subject<'a> {
             return Some(Stay::HasFiles);
         }
         let set = controller_of(self.view, self.pod);
-        if set.is_none_or(|set| allowed_surge(self.view, set) == 0) {
+        let Some(set) = set.filter(|set| allowed_surge(self.view, set) > 0) else {
             return Some(Stay::NoSurge);
+        };
+        if !self.runs_well_twice(set) {
+            return Some(Stay::MayHaveState);
         }
         self.toleration()
             .or_else(|| (!has_quota_for_another(self.view, self.pod)).then_some(Stay::Quota))

@@ -15,9 +15,6 @@ use serde::{Deserialize, Deserializer};
 
 /// The annotation with the cost of deleting a pod, relative to the others in its set.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-/// The reason of the condition `DisruptionTarget` if the pod was deleted because its node can no
-/// longer write to its replicated volume.
-pub(crate) const VOLUME_FAILOVER: &str = "VolumeFailover";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

@@ -8,7 +8,7 @@ pub(crate) mod rebalance;
 pub(crate) mod stand_in;
 
 use coracle_api::Object;
-use coracle_api::resources::{DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS};
+use coracle_api::resources::{DEPLOYMENTS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
 use coracle_api::typed::Workload;
 use coracle_api::well_known::MOVING_ANNOTATION;
 use coracle_store::View;
@@ -57,7 +57,7 @@ pub(crate) fn controller_of<'a>(view: &'a View, object: &Object) -> Option<&'a O
     Some(owner)
 }
 
-fn replicas_of(workload: &Object) -> usize {
+pub(crate) fn replicas_of(workload: &Object) -> usize {
     let replicas = Workload(&uncached_value_of(workload)).spec().replicas();
     usize::try_from(replicas.unwrap_or(1)).unwrap_or(0)
 }
@@ -66,4 +66,19 @@ fn replicas_of(workload: &Object) -> usize {
 fn count_pods(context: Context<'_>, owner: &Object, count: fn(&Cohort) -> usize) -> usize {
     let cohorts = context.pods.controlled_by(owner).into_iter();
     cohorts.map(|(_, cohort)| count(cohort)).sum()
+}
+
+/// Returns the pods that a workload controls, directly or through ReplicaSets or Jobs.
+pub(crate) fn pods_of<'a>(view: &'a View, owner: &'a Object) -> Vec<&'a Object> {
+    let dependents = |owner: &'a Object| {
+        let uid = owner.metadata().uid.iter();
+        uid.flat_map(|uid| view.owned_by(uid)).map(AsRef::as_ref)
+    };
+    let mut all: Vec<&Object> = dependents(owner).collect();
+    let indirect: Vec<&Object> = all.iter().copied().flat_map(dependents).collect();
+    all.extend(indirect);
+    all.retain(|it| {
+        it.key().resource == PODS && view.built_in_workload_of(it).key() == owner.key()
+    });
+    all
 }

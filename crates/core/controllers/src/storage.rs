@@ -1,6 +1,7 @@
 //! The controllers of claims and volumes.
 
 pub(crate) mod ephemeral_volume;
+pub(crate) mod host_path;
 pub(crate) mod persistent_volume;
 pub(crate) mod replicated_volume;
 pub mod scope;

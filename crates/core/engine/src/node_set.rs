@@ -17,7 +17,7 @@ use std::time::Duration;
 use coracle_api::cluster::settings::{ClusterSettings, SETTINGS, SettingsObject};
 use coracle_api::events::EventRecorder;
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::{Request, Response, Revision, Uid, WatchEvent};
+use coracle_api::{Object, Request, Response, Revision, Uid, WatchEvent};
 use coracle_base::{DelayQueue, Instant, Now, Rng};
 use coracle_node::fake::Script;
 use coracle_node::{Checkpoint, Heartbeat, Input, NodeAgent, Output, RequestId, ShutdownProgress};
@@ -81,6 +81,8 @@ pub enum NodeSetOutput {
     Heartbeat(Option<Heartbeat>),
     /// The pod that now has this address, or `None` if the address is free.
     Route(IpAddr, Option<Uid>),
+    /// See [`Output::ReadinessChanged`].
+    Readiness { pod: Arc<Object>, is_ready: bool },
     /// A pod of a real node exists, so its logs must be kept.
     PodExists(Uid),
     /// A pod of a real node is deleted.
@@ -508,6 +510,9 @@ impl NodeSet {
                         node.addresses.remove(&address);
                     }
                     NodeSetOutput::Route(address, pod)
+                }
+                (Output::ReadinessChanged { pod, is_ready }, _) => {
+                    NodeSetOutput::Readiness { pod, is_ready }
                 }
                 (Output::Event(record), _) => {
                     if self.event_budget.allows(record.event_type, now.mono)

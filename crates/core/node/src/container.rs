@@ -176,6 +176,8 @@ pub(crate) struct Container {
     pub(crate) loopback_ports: Vec<u16>,
     /// The latest instance's last report of its load.
     overload: Option<Overload>,
+    /// Whether the latest instance is stateless, or `None` if the runtime has not said.
+    is_stateless: Option<bool>,
     /// Whether the guest has reported that it is not ready.
     reports_unready: bool,
     restart_rules: RestartRules,
@@ -240,6 +242,7 @@ impl Container {
             listens: false,
             loopback_ports: Vec::new(),
             overload: None,
+            is_stateless: None,
             reports_unready: false,
             restart_rules: RestartRules::of(spec, policy),
             restarts_all: false,
@@ -303,6 +306,16 @@ impl Container {
     /// Returns how the container's service is overloaded, if it still runs.
     pub(crate) fn overload(&self) -> Option<Overload> {
         self.overload.filter(|_| self.is_alive())
+    }
+
+    pub(crate) fn state_reported(&mut self, id: &ContainerId, is_stateless: bool) {
+        if self.instance == Some(id.instance) {
+            *self.is_stateless.get_or_insert(true) &= is_stateless;
+        }
+    }
+
+    pub(crate) fn is_stateless(&self) -> bool {
+        self.is_stateless == Some(true)
     }
 
     /// Records that the runtime saw the container listening.

@@ -57,6 +57,9 @@ pub struct Script {
     /// An environment variable and value that keep a container from exiting on its own.
     #[doc(hidden)]
     pub fixed_by: Option<(String, String)>,
+    /// Whether the containers are reported as stateless.
+    #[doc(hidden)]
+    pub is_stateless: bool,
 }
 
 impl Script {
@@ -538,6 +541,13 @@ impl FakeRuntime {
             container.load = container.load.map(|(load, _)| (load, now));
         }
         let mut events = vec![started(Ok(()))];
+        if script.is_stateless {
+            let event = RuntimeEvent::StateReported {
+                id: id.clone(),
+                is_stateless: true,
+            };
+            events.push((Duration::ZERO, event));
+        }
         let exit = script.exit.filter(|_| !is_fixed);
         if exit
             .as_ref()

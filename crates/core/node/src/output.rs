@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use coracle_api::events::EventRecord;
-use coracle_api::{Request, Uid};
+use coracle_api::{Object, Request, Uid};
 use coracle_runtime::{ContainerId, RuntimeCommand, Usage};
 
 use crate::{Checkpoint, RequestId};
@@ -41,6 +42,9 @@ pub enum Output {
     /// status is outdated, this names one instance that the status shows as running although it has
     /// terminated. No status that this agent writes shows that instance as running.
     Restored(Vec<ContainerId>),
+    /// A pod has become ready, or is no longer. A member without a majority cannot store that, and
+    /// routes by this instead. Only a node with [`crate::NodeConfig::fast_failover`] reports it.
+    ReadinessChanged { pod: Arc<Object>, is_ready: bool },
     /// An IP address was assigned to a pod or released.
     RouteChanged {
         address: IpAddr,

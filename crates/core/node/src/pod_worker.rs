@@ -440,6 +440,7 @@ impl PodWorker {
         if matches!(self.step, Step::Stopping { .. }) {
             self.advance_stopping(context);
         }
+        self.announce_readiness(context);
         // A pod that the node's shutdown has stopped runs again when the node is back. So keep its
         // files, and do not report that it has ended.
         if self.before_shutdown.is_some() {
@@ -884,6 +885,12 @@ impl PodWorker {
     pub(crate) fn load_reported(&mut self, id: &ContainerId, overload: Option<Overload>) {
         if let Some(container) = self.container(&id.container) {
             container.load_reported(id, overload);
+        }
+    }
+
+    pub(crate) fn state_reported(&mut self, id: &ContainerId, is_stateless: bool) {
+        if let Some(container) = self.container(&id.container) {
+            container.state_reported(id, is_stateless);
         }
     }
 

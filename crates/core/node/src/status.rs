@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use coracle_api::typed::{PodStatus, READY, VolumeMount};
 use coracle_api::workload::pod::{
     DISRUPTION_TARGET, LISTENS_ON_LOOPBACK, LOST_BY_NODE, OVERLOADED, REQUESTS_QUEUED,
-    REQUESTS_SHED, loopback_message,
+    REQUESTS_SHED, STATELESS, loopback_message,
 };
 use coracle_base::{Collect as _, Timestamp};
 use coracle_runtime::{Overload, RuntimeKind};
@@ -241,9 +241,9 @@ impl StatusParts<'_> {
                 .iter()
                 .any(|condition| condition.kind == ALL_RESTARTING);
         let loopback = self.loopback_condition(conditions);
-        let was_overloaded = conditions
-            .iter()
-            .any(|condition| condition.kind == OVERLOADED);
+        let has = |kind| conditions.iter().any(|condition| condition.kind == kind);
+        let was_overloaded = has(OVERLOADED);
+        let was_stateless = has(STATELESS);
         let mut set =
             |kind: &'static str, (reason, message): (&'static str, String), holds: bool| {
                 let before = conditions
@@ -313,6 +313,11 @@ impl StatusParts<'_> {
             set(OVERLOADED, explanation, true);
         } else if was_overloaded {
             set(OVERLOADED, ("", String::new()), false);
+        }
+        let mut lasting = self.containers.iter().filter(|it| it.role != Role::Init);
+        let is_stateless = lasting.all(Container::is_stateless);
+        if is_stateless || was_stateless {
+            set(STATELESS, ("", String::new()), is_stateless);
         }
         if restarted {
             let restarts = self.restarting == Some(true) && !self.is_terminated;
@@ -391,6 +396,12 @@ impl StatusParts<'_> {
         let mut begun = counted.filter_map(|container| container.running_since);
         // After the clock was set back, a container's start time may be in the future.
         begun.any(|began| began.truncate_to_secs() > ready.truncate_to_secs() && began <= now)
+    }
+
+    /// Whether the condition `Ready` of a running pod holds.
+    pub(crate) fn is_ready(&self) -> bool {
+        let mut lasting = self.containers.iter().filter(|it| it.role != Role::Init);
+        self.initialized && lasting.all(Container::is_ready) && self.readiness_gates().0.is_empty()
     }
 
     /// Checks the conditions in `spec.readinessGates`, which other controllers set. `Ready`
@@ -569,7 +580,7 @@ impl Condition {
         let known = kinds
             .into_iter()
             .chain(RESIZE_CONDITIONS)
-            .chain([ALL_RESTARTING, LISTENS_ON_LOOPBACK, OVERLOADED])
+            .chain([ALL_RESTARTING, LISTENS_ON_LOOPBACK, OVERLOADED, STATELESS])
             .filter_map(|kind| {
                 let condition = status.conditions().of_type(kind);
                 let since = condition.last_transition_time()?;

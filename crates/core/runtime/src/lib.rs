@@ -483,6 +483,10 @@ pub enum RuntimeEvent {
         id: ContainerId,
         overload: Option<Overload>,
     },
+    /// Whether a container is stateless: it only answers requests or calls, in instances that the
+    /// runtime may discard at any time, and has created no file. A container counts as stateless
+    /// once it is reported so, unless any of its reports says otherwise.
+    StateReported { id: ContainerId, is_stateless: bool },
     /// A container has been removed.
     ContainerRemoved { id: ContainerId },
     /// The result of a probe.

@@ -326,6 +326,8 @@ impl Scheduler {
     fn lose(&mut self, key: &ObjectKey) {
         if key.resource == NODES {
             self.cluster.remove_node(&key.name);
+            // A pod may have been waiting for the files of a `hostPath` there.
+            self.queue.wake_all(self.now);
         } else if key.resource == NAMESPACES {
             self.cluster.set_namespace(&key.name, None);
         } else if key.resource == PODS {

@@ -62,6 +62,8 @@ pub enum Stay {
     NotHandedOver,
     #[error("The pod has files.")]
     HasFiles,
+    #[error("The pod is the only replica, and may keep state of its own.")]
+    MayHaveState,
     #[error("The pod does not belong to a Deployment that may start an extra pod now.")]
     NoSurge,
     #[error("A PodDisruptionBudget allows no disruption.")]

@@ -4,6 +4,7 @@
 //! Claims and volumes are read from the view at each decision, so a pod without claims costs
 //! nothing.
 
+mod host_path;
 mod replicated;
 
 use std::collections::BTreeSet;
@@ -28,6 +29,8 @@ use crate::reasons::Refusal;
 
 const AFFINITY: &str = "node(s) didn't match PersistentVolume's node affinity";
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
+const NO_FILES: &str =
+    "node(s) didn't have the files that the workload has written to its hostPath";
 const NO_COPIES: &str =
     "node(s) didn't support replicated claims, which need a full member with a disk";
 
@@ -74,6 +77,8 @@ pub(crate) struct Volumes {
     open: Vec<Open>,
     /// Those of the `fixed` claims that are replicated.
     replicated: Vec<Replicated>,
+    /// The nodes that have the files of the pod's `hostPath`, if it needs one of them.
+    host_path_nodes: Vec<Arc<str>>,
     /// A claim that is not bound yet.
     pub(crate) pending: Option<Arc<str>>,
 }
@@ -131,7 +136,10 @@ impl Volumes {
             view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, claim)
                 .filter_map(decoded)
         };
-        let mut volumes = Self::default();
+        let mut volumes = Self {
+            host_path_nodes: host_path::vacant_nodes(view, cluster, pod),
+            ..Self::default()
+        };
         for key in &pod.claims {
             let name = &key.name;
             let found = view.object(key).and_then(decoded);
@@ -196,6 +204,9 @@ impl Volumes {
 
     /// Returns why the pod's claims rule out a node, if they do.
     pub(crate) fn refusal(&self, node: &Node) -> Option<Refusal> {
+        if !self.host_path_nodes.is_empty() && !self.host_path_nodes.contains(&node.name) {
+            return Some(Refusal::unresolvable(NO_FILES));
+        }
         if self.are_replicated() && !node.spec.holds_copies() {
             return Some(Refusal::unresolvable(NO_COPIES));
         }

@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::{fmt, iter};
 
 use coracle_api::cluster::settings::{ClusterSettings, PodSecurityLevel, SettingsObject};
+use coracle_api::resources::{NODES, kind_of};
+use coracle_api::typed::{Node, Pod};
+use coracle_api::workload::end::PodEnd;
 use coracle_api::{GroupResource, Object, ObjectKey, Registry, Revision, Uid};
 use coracle_base::Timestamp;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::apply::attempt;
 use crate::cache::TypedCache;
@@ -128,16 +132,33 @@ impl View {
             .take_while(move |object| object.key().name.starts_with(prefix))
     }
 
+    /// Returns whether a stored pod may still be running.
+    pub fn end_of(&self, pod: &Object) -> PodEnd {
+        let node = ObjectKey::new(NODES, "", pod.attribute("spec.nodeName"));
+        let node = self.typed::<Value>(&node).unwrap_or_default();
+        PodEnd::of(Pod(&pod.value(None)), Node(&node))
+    }
+
     /// Returns the topmost controller of a pod, or the pod itself if it has none.
     pub fn workload_of<'a>(&'a self, pod: &'a Object) -> &'a Object {
+        self.with_controllers(pod).last().unwrap_or(pod)
+    }
+
+    /// Like [`Self::workload_of`], but stops below a custom resource, such as an operator's.
+    pub fn built_in_workload_of<'a>(&'a self, pod: &'a Object) -> &'a Object {
+        let chain = self.with_controllers(pod);
+        let built_in = chain.take_while(|object| kind_of(&object.key().resource).is_some());
+        built_in.last().unwrap_or(pod)
+    }
+
+    fn with_controllers<'a>(&'a self, pod: &'a Object) -> impl Iterator<Item = &'a Object> {
         /// The longest chain from a pod to its workload: pod, ReplicaSet, Deployment.
         const OWNERS_MAX: usize = 3;
         let owner = |object: &&'a Object| {
             let owner = self.by_uid(&object.metadata().controller()?.uid)?;
             (owner.key().namespace == object.key().namespace).then_some(&**owner)
         };
-        let chain = iter::successors(Some(pod), owner);
-        chain.take(OWNERS_MAX).last().unwrap_or(pod)
+        iter::successors(Some(pod), owner).take(OWNERS_MAX)
     }
 
     fn list_from<'a>(

@@ -13,6 +13,7 @@ mod container;
 mod copies;
 mod crash;
 mod explanation;
+mod failovers;
 mod finding;
 mod history;
 mod incidents;
@@ -39,6 +40,7 @@ pub use copies::Lags;
 #[doc(hidden)]
 pub use crash::{has_go_panic, last_error, words_before_trap};
 pub use explanation::{Advice, Explanation, KINDS, Log, TimelineEntry, Verdict, explain};
+pub use failovers::WorkloadFailover;
 pub use incidents::Incident;
 #[doc(hidden)]
 pub use members::Links;

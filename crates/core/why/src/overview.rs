@@ -25,7 +25,10 @@ use crate::time::in_seconds;
 use crate::value::{namespace, title};
 use crate::verdicts::{ABOVE_PODS, EXAMINED_MAX, Examined, unhealthy};
 use crate::view::to_json;
-use crate::{AuthorizedView, Log, Members, Verdict, WorkloadRisk, claim, copies, pod, survival};
+use crate::{
+    AuthorizedView, Log, Members, Verdict, WorkloadFailover, WorkloadRisk, claim, copies,
+    failovers, pod, survival,
+};
 
 /// The maximum number of unhealthy nodes, of unhealthy pods and of other objects that an overview explains.
 const UNHEALTHY_MAX: usize = 10;
@@ -75,6 +78,10 @@ pub struct Overview {
     /// empty for a cluster with one member, and if `unread` names a reason.
     #[serde(default, rename = "workloadRisks")]
     pub workload_risks: Vec<WorkloadRisk>,
+    /// How soon the other workloads would get a new pod if a machine fell silent. It is empty
+    /// whenever the risks are not predicted.
+    #[serde(default)]
+    pub failovers: Vec<WorkloadFailover>,
     /// The replicated volumes with the live state of their copies, those with a problem first.
     pub volumes: Option<Vec<VolumeRecord>>,
     /// The scheduled backups. This is also `None` if the cluster has no schedule.
@@ -350,6 +357,7 @@ fn sections(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) 
     let mut members = view.members.cloned();
     let mut claim_risks = Vec::new();
     let mut workload_risks = Vec::new();
+    let mut failovers = Vec::new();
     if let Some(members) = members.as_mut().filter(|members| members.items.len() > 1) {
         let claims = copies::risks(view);
         let workloads = survival::risks(view, namespace);
@@ -358,6 +366,9 @@ fn sections(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) 
             (_, Some([_, ..])) => members.limit_summary("some claims do not"),
             (None, _) | (_, None) => members.limit_summary("its workloads may not"),
             _ => {}
+        }
+        if let Some(risks) = &workloads {
+            failovers = failovers::failovers(view, namespace, risks);
         }
         claim_risks = claims.unwrap_or_default();
         workload_risks = workloads.unwrap_or_default();
@@ -380,6 +391,7 @@ fn sections(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) 
         members,
         claim_risks,
         workload_risks,
+        failovers,
         machine: observed.machine,
         nodes: view
             .list(NODES, "")

@@ -309,7 +309,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn subject(workload: &ObjectKey) -> String {
+pub(crate) fn subject(workload: &ObjectKey) -> String {
     match kind_of(&workload.resource) {
         Some(gvk) => format!("{}/{}", gvk.kind.to_lowercase(), workload.name),
         None => format!("{}/{}", workload.resource.resource, workload.name),

@@ -5,9 +5,10 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coracle_api::annotations::scale_to_zero::COMPONENT;
-use coracle_api::{Request, Uid};
+use coracle_api::{Object, Request, Uid};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Now, Rng};
+use coracle_engine::Published as _;
 use coracle_engine::member_controller::{ScaleFromZero, StartEnded};
 use coracle_member_handle::Error;
 use coracle_member_handle::clock::Clock;
@@ -46,6 +47,10 @@ impl Pods for PodRoutes {
 
     fn address_of(&self, pod: &Uid) -> Option<IpAddr> {
         self.nodes.address_of(pod)
+    }
+
+    fn ready_pods(&self, node: &str) -> Vec<Arc<Object>> {
+        self.nodes.ready_pods(node)
     }
 
     fn is_remote(&self, node: &str) -> bool {
@@ -99,6 +104,11 @@ impl Api for WeakApi {
 
     fn fork_rng(&self) -> Rng {
         self.rng.lock().fork()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        let api = self.api.upgrade();
+        api.is_some_and(|api| api.replica().quorum_loss().is_some())
     }
 
     fn member_addresses(&self) -> Vec<SocketAddr> {

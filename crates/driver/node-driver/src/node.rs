@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::annotations::compose::ServiceName;
-use coracle_api::{Request, Response, Uid};
+use coracle_api::{Object, Request, Response, Uid};
 use coracle_base::{Collect as _, Rng};
 use coracle_credentials::keyring::Keyring;
 use coracle_engine::membership::life_cycle::Unsaved;
@@ -74,6 +74,8 @@ pub struct Nodes {
     /// The queue of each real node's loop.
     loops: RwLock<BTreeMap<String, mpsc::UnboundedSender<NodeMessage>>>,
     routes: RwLock<BTreeMap<std::net::IpAddr, (String, Uid)>>,
+    /// The pods that their own nodes know to be ready.
+    ready: RwLock<BTreeMap<Uid, Arc<Object>>>,
     /// The containers that the nodes found missing when they started.
     pub lost: watch::Sender<LostContainers>,
     /// The resource usage of the nodes.
@@ -218,6 +220,8 @@ impl Nodes {
         self.images.forget(node);
         #[cfg(feature = "wasm")]
         self.libraries.forget(node);
+        let is_elsewhere = |pod: &Object| pod.attribute("spec.nodeName") != node;
+        self.ready.write().retain(|_, pod| is_elsewhere(pod));
         let mut routes = self.routes.write();
         for address in addresses {
             if routes.get(address).is_some_and(|(owner, _)| owner == node) {
@@ -242,6 +246,26 @@ impl Nodes {
     fn add(&self, node: &str, runtime: NodeRuntime, queue: mpsc::UnboundedSender<NodeMessage>) {
         self.loops.write().insert(node.to_owned(), queue);
         self.runtimes.write().insert(node.to_owned(), runtime);
+    }
+
+    /// Returns the pods that a node of this process knows to be ready.
+    pub fn ready_pods(&self, node: &str) -> Vec<Arc<Object>> {
+        let ready = self.ready.read();
+        let pods = ready.values();
+        pods.filter(|pod| pod.attribute("spec.nodeName") == node)
+            .cloned()
+            .collect()
+    }
+
+    fn set_readiness(&self, pod: Arc<Object>, is_ready: bool) {
+        let Some(uid) = pod.metadata().uid.clone() else {
+            return;
+        };
+        if is_ready {
+            self.ready.write().insert(uid, pod);
+        } else {
+            self.ready.write().remove(&uid);
+        }
     }
 
     fn route(&self, node: &str, address: std::net::IpAddr, pod: Option<Uid>) {
@@ -653,6 +677,7 @@ impl Effects {
                     .try_send(coracle_engine::Input::Heartbeat(node.to_string()));
             }
             NodeSetOutput::Route(address, pod) => api.nodes().route(&node, address, pod),
+            NodeSetOutput::Readiness { pod, is_ready } => api.nodes().set_readiness(pod, is_ready),
             NodeSetOutput::PodExists(pod) => self.logs.pod_exists(&pod),
             NodeSetOutput::PodDeleted(pod) => {
                 self.logs.pod_deleted(&pod);

@@ -10,22 +10,22 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_api::cluster::settings::FAST_WORKER_GRACE;
 use coracle_api::resources::{PODS, SERVICES};
-use coracle_api::{Object, ObjectKey, Revision, Uid};
+use coracle_api::{Object, ObjectKey, Uid};
 use coracle_outbound::{RESTRICTED, Scheme, is_restricted};
 use coracle_runtime::{ByteStream, Destination, OpenError, OpenErrorKind, Runtime, StreamSpec};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use crate::scale_to_zero::{self, Hold};
+use crate::scale_to_zero;
+use crate::services::SocketWatch;
 use crate::traffic::Open;
 use crate::{DataPlane, dns, failover};
 
 mod addresses;
+mod attempts;
 mod balancer;
 mod callee;
 mod datagrams;
@@ -42,6 +42,7 @@ mod names;
 pub(crate) mod neighbors;
 mod objects;
 mod outside;
+mod own_pods;
 #[cfg_attr(
     not(target_os = "linux"),
     expect(dead_code, reason = "only the host network lists openings")
@@ -51,10 +52,11 @@ pub(crate) mod protocol;
 mod requests;
 
 pub use addresses::Addresses;
+use attempts::Attempts;
 pub use balancer::Balancer;
 pub use callee::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
 pub(crate) use datagrams::{DATAGRAM_MAX, dial_datagrams, still_accepts};
-use endpoints::{Candidates, Unroutable};
+use endpoints::Unroutable;
 pub(crate) use endpoints::{
     Endpoint, Published, Service, external_name, published, published_in, ready_on, service,
     service_at, service_port,
@@ -86,12 +88,6 @@ pub(crate) use policy::{End, is_within};
 pub use protocol::Protocol;
 pub(crate) use requests::{Connection, EndpointKey, Taken, connect_for_request};
 
-/// How long a connection waits for new endpoints when all known ones refuse it. A terminating pod
-/// starts refusing a few milliseconds before its endpoint is removed.
-const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a connection waits for a machine that does not respond, if the cluster replaces none of
-/// its pods. This member may be the one that is cut off, and has as long to return as a node has.
-const SILENT_NODE_TIMEOUT: Duration = FAST_WORKER_GRACE;
 /// How often an attempt to reach a machine that does not respond looks for the pod's replacement.
 const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a link to another member may be down before the connections to its pods end. A link
@@ -101,7 +97,7 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 const API_SERVER: &str = "apiserver";
 
 /// How a client reaches a Service, which determines the traffic policy that applies.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Via {
     /// Through the Service's cluster IP or name, on this node. `internalTrafficPolicy` applies.
     Inside(String),
@@ -129,6 +125,7 @@ pub(crate) struct ServicePort {
     pub(crate) via: Via,
     /// The client, as network policies see it.
     pub(crate) from: End,
+    pub(crate) socket: SocketWatch,
 }
 
 impl ServicePort {
@@ -141,6 +138,7 @@ impl ServicePort {
             peer: API_SERVER.into(),
             via: Via::Proxy,
             from: End::Node,
+            socket: SocketWatch::default(),
         }
     }
 
@@ -238,6 +236,7 @@ pub(crate) fn resolved(
             peer,
             via,
             from,
+            socket: SocketWatch::default(),
         })
     };
     // One member routes the containers of all nodes on its machine.
@@ -293,6 +292,7 @@ pub fn dial_from_pod<'a>(
                 peer,
                 via,
                 from,
+                socket: SocketWatch::default(),
             }
         };
         let service = |service| service_via(service, Via::Inside(node_of(&view, from)));
@@ -361,52 +361,8 @@ fn count(plane: &DataPlane, to: &ServicePort) -> Open {
 
 /// Whether a port has an endpoint that accepts connections, or would scale up from zero for one.
 pub(crate) fn has_endpoints(plane: &DataPlane, to: &ServicePort) -> bool {
-    endpoints::candidates(&plane.view(), to).is_ok() || scale_to_zero::is_scaled(plane, &to.service)
-}
-
-/// The endpoints of a port, and the last change of EndpointSlices. Waits for the first endpoint of
-/// a Service that scales to zero or is failing over.
-async fn candidates(
-    plane: &DataPlane,
-    hold: &mut Hold<'_>,
-    to: &ServicePort,
-) -> Result<(Candidates, Revision), OpenError> {
-    loop {
-        let view = hold.demand();
-        match plane.balancer.candidates(&view, to) {
-            Ok(candidates) => return Ok((candidates, endpoints::last_change(&view, &to.service))),
-            Err(Unroutable::Endpoints(_)) if hold.is_scaled => {}
-            Err(Unroutable::LocalEndpoints(_)) if hold.expects_pods => {}
-            Err(Unroutable::Endpoints(_)) if expects_replacement(plane, &view, to) => {
-                drop(view);
-                hold.wait_to_retry().await?;
-                continue;
-            }
-            Err(error) => return Err(refused(&view, to, &error)),
-        }
-        // Do not keep an old view alive during the wait.
-        drop(view);
-        hold.wait().await?;
-    }
-}
-
-/// Whether a client should wait for the pod that takes over from one on a silent machine.
-fn expects_replacement(plane: &DataPlane, view: &View, to: &ServicePort) -> bool {
-    if !to.waits_for_failover() {
-        return false;
-    }
-    let service = endpoints::service(view, &to.service);
-    let selector = service.as_ref().and_then(|it| it.spec.selector.as_ref());
-    selector.is_some_and(|selector| {
-        let now = plane.api.now().wall;
-        failover::expects_replacement(
-            view,
-            &plane.scaler.outages,
-            &to.service.namespace,
-            selector,
-            now,
-        )
-    })
+    own_pods::candidates(plane, &plane.view(), to).is_ok()
+        || scale_to_zero::is_scaled(plane, &to.service)
 }
 
 /// Whether an endpoint is on another machine that this member cannot reach, or the leader suspects.
@@ -611,6 +567,9 @@ async fn reach<T, Taking: Future<Output = Option<T>>>(
         };
         match reached {
             Ok(reached) => {
+                if matches!(reached, Reached::Open(_)) {
+                    attempts.check_client()?;
+                }
                 attempts.connected(&endpoint);
                 return Ok(reached);
             }
@@ -637,112 +596,6 @@ async fn builtin_service(
     }
     let is_dns = to.port == dns::PORT && to.service == dns::service();
     is_dns.then(|| Ok(dns::connect(plane, lookups::owner_of(plane, &to.from))))
-}
-
-/// The endpoints that one client tries.
-#[derive(Debug)]
-struct Attempts<'a> {
-    plane: &'a DataPlane,
-    to: &'a ServicePort,
-    hold: Hold<'a>,
-    began: Instant,
-    untried: std::vec::IntoIter<Endpoint>,
-    affinity: Option<Duration>,
-    /// The revision of the last change when the endpoints were read, or `None` before the first
-    /// read.
-    seen: Option<Revision>,
-    /// Whether network policies have denied every one of these endpoints so far.
-    is_denied: bool,
-    /// Whether one of these endpoints has failed because its machine did not respond.
-    has_met_silence: bool,
-    /// Why the last attempt failed.
-    last: OpenError,
-}
-
-impl<'a> Attempts<'a> {
-    fn new(plane: &'a DataPlane, to: &'a ServicePort) -> Self {
-        Self {
-            plane,
-            to,
-            hold: Hold::new(plane, &to.service),
-            began: Instant::now(),
-            untried: Vec::new().into_iter(),
-            affinity: None,
-            seen: None,
-            is_denied: true,
-            has_met_silence: false,
-            last: OpenError::other(String::new()),
-        }
-    }
-
-    /// Returns the next endpoint that network policies allow. Waits for new endpoints after the
-    /// last one.
-    async fn next(&mut self) -> Result<Endpoint, OpenError> {
-        let plane = self.plane;
-        let to = self.to;
-        loop {
-            for endpoint in self.untried.by_ref() {
-                match permit_endpoint(plane, &to.from, &endpoint, Protocol::Tcp) {
-                    Ok(()) => {
-                        self.is_denied = false;
-                        return Ok(endpoint);
-                    }
-                    Err(denied) => self.last = denied,
-                }
-            }
-            match self.seen {
-                None => {}
-                // A denial by policy is not a transient failure, so there is nothing to wait for.
-                Some(_) if self.is_denied => return Err(self.last.clone()),
-                Some(_) if self.hold.expects_pods => self.hold.wait().await?,
-                Some(_) if self.is_failing_over() => self.hold.wait_to_retry().await?,
-                Some(seen) => {
-                    let mut views = plane.views.clone();
-                    let changed =
-                        views.wait_for(|view| endpoints::last_change(view, &to.service) != seen);
-                    if !matches!(
-                        tokio::time::timeout_at(self.began + ENDPOINTS_TIMEOUT, changed).await,
-                        Ok(Ok(_))
-                    ) {
-                        return Err(self.last.clone());
-                    }
-                }
-            }
-            let (candidates, seen) = candidates(plane, &mut self.hold, to).await?;
-            self.affinity = candidates.affinity;
-            self.seen = Some(seen);
-            self.is_denied = true;
-            self.has_met_silence = false;
-            let mut order = plane.balancer.order(to, candidates, Instant::now());
-            // A silent machine costs the client seconds, and its pods still count as ready for a
-            // while. Try it last.
-            order.sort_by_cached_key(|endpoint| is_silent(plane, endpoint));
-            self.untried = order.into_iter();
-        }
-    }
-
-    fn is_failing_over(&self) -> bool {
-        let may_return = self.has_met_silence && self.began.elapsed() < SILENT_NODE_TIMEOUT;
-        (may_return && self.to.waits_for_failover())
-            || expects_replacement(self.plane, &self.plane.view(), self.to)
-    }
-
-    fn failed(&mut self, endpoint: &Endpoint, error: OpenError) {
-        let plane = self.plane;
-        if let Some((node, _)) = &endpoint.pod {
-            // A member of this process that has stopped is neither local nor remote.
-            let is_absent =
-                error.kind == OpenErrorKind::Unreachable || !is_member_node(plane, node);
-            self.has_met_silence |= is_absent && failover::fails_over(&plane.view(), node);
-        }
-        self.last = error;
-    }
-
-    fn connected(&self, endpoint: &Endpoint) {
-        self.plane
-            .balancer
-            .connected(self.to, endpoint, self.affinity, Instant::now());
-    }
 }
 
 async fn open(plane: &DataPlane, from: &End, endpoint: &Endpoint) -> Result<ByteStream, OpenError> {

@@ -3,6 +3,8 @@
 //! A new connection [waits](expects_replacement) for the pod that takes over. An open one is
 //! [ended](end_when) once that pod serves, so that its client connects again.
 
+pub(crate) mod update;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
@@ -11,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
-use coracle_api::resources::{NODES, PODS, REPLICA_SETS, STATEFUL_SETS};
+use coracle_api::resources::{DEPLOYMENTS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS};
 use coracle_api::typed::{Node, Workload};
 use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use coracle_api::workload::pod::{is_declared, is_terminal};
@@ -27,9 +29,53 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// How long after a node has become suspect, or has returned, its pods may still be failing over or
-/// starting again.
-const FAILOVER_MAX: Duration = Duration::from_mins(1);
+/// How long a replacement, or the pod of a node that has returned, may take to serve.
+const START_MAX: Duration = Duration::from_mins(1);
+
+/// How long after a node has become suspect its pods may still be failing over.
+fn failover_max(view: &View) -> Duration {
+    view.settings().patience() + START_MAX
+}
+
+/// The pods that a Service selects.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Selection<'a> {
+    pub(crate) namespace: &'a str,
+    pub(crate) selector: &'a BTreeMap<String, String>,
+}
+
+impl Selection<'_> {
+    fn contains(self, pod: &Object) -> bool {
+        let labels = &pod.metadata().labels;
+        let mut wanted = self.selector.iter();
+        *pod.key().namespace == *self.namespace
+            && wanted.all(|(name, value)| labels.get(name) == Some(value))
+    }
+
+    /// Returns the pods that have not ended, including those that are being deleted.
+    fn pods(self, view: &View) -> Vec<&Arc<Object>> {
+        let pods = view.list(&PODS, Some(self.namespace));
+        pods.filter(|pod| self.contains(pod) && !is_terminal(pod.attribute("status.phase")))
+            .collect()
+    }
+
+    /// Whether some workload is about to create such a pod, if there is none.
+    fn is_wanted(self, view: &View) -> bool {
+        let wants_pods = |workload: &Arc<Object>| {
+            view.decode::<Value>(workload).is_some_and(|value| {
+                let spec = Workload(&value).spec();
+                let labels = spec.template().metadata().labels();
+                let mut wanted = self.selector.iter();
+                spec.replicas() != Some(0)
+                    && !workload.is_terminating()
+                    && wanted.all(|(name, value)| labels.get(name) == Some(value.as_str()))
+            })
+        };
+        [DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS]
+            .iter()
+            .any(|resource| view.list(resource, Some(self.namespace)).any(wants_pods))
+    }
+}
 
 /// What the cluster says about a node. The view caches this for each version of the Node.
 #[derive(Debug, Deserialize)]
@@ -87,6 +133,12 @@ fn recent_changes(view: &View, resource: &GroupResource) -> Vec<Change> {
         .unwrap_or_default()
 }
 
+/// Returns the pods that have been removed, as far back as the watch window reaches.
+fn removed_pods(view: &View) -> impl Iterator<Item = Arc<Object>> + use<> {
+    let history = recent_changes(view, &PODS).into_iter();
+    history.filter_map(|change| change.old.filter(|_| change.new.is_none()))
+}
+
 /// The last time that a node was suspect.
 #[derive(Debug)]
 struct Outage {
@@ -116,12 +168,9 @@ impl Outages {
             return Self(outages);
         }
 
-        let history = recent_changes(view, &PODS);
-        let deletions = history.iter().filter(|change| change.new.is_none());
-        let deleted = deletions.filter_map(|change| change.old.as_ref());
-        for pod in deleted.chain(view.list(&PODS, None)) {
+        for pod in removed_pods(view).chain(view.list(&PODS, None).cloned()) {
             if let Some(outage) = outages.get_mut(pod.attribute("spec.nodeName")) {
-                outage.pods.push(Arc::clone(pod));
+                outage.pods.push(pod);
             }
         }
         Self(outages)
@@ -131,13 +180,14 @@ impl Outages {
     /// still be being replaced.
     fn replacing_since(
         &self,
-        is_selected: impl Fn(&Object) -> bool,
+        view: &View,
+        selection: Selection<'_>,
         now: Timestamp,
     ) -> Option<Timestamp> {
         self.0
             .values()
-            .filter(|outage| now < outage.began + FAILOVER_MAX)
-            .filter(|outage| outage.pods.iter().any(|pod| is_selected(pod)))
+            .filter(|outage| now < outage.began + failover_max(view))
+            .filter(|outage| outage.pods.iter().any(|pod| selection.contains(pod)))
             .map(|outage| outage.began)
             .min()
     }
@@ -146,7 +196,7 @@ impl Outages {
     fn disturbs(&self, view: &View, node: &str, now: Timestamp) -> bool {
         self.0.get(node).is_some_and(|Outage { began, .. }| {
             let ended = record_of(view, node).and_then(|record| record.ready_since);
-            now < ended.map_or(*began, |ended| ended.max(*began)) + FAILOVER_MAX
+            now < *began + failover_max(view) || ended.is_some_and(|ended| now < ended + START_MAX)
         })
     }
 }
@@ -170,27 +220,17 @@ impl OutageCache {
 pub(crate) fn expects_replacement(
     view: &View,
     cache: &OutageCache,
-    namespace: &str,
-    selector: &BTreeMap<String, String>,
+    selection: Selection<'_>,
     now: Timestamp,
 ) -> bool {
     let outages = cache.get(view);
     let is_disturbed = |node: &str| outages.disturbs(view, node, now);
-    if selector.is_empty() || !outages.0.keys().any(|node| is_disturbed(node)) {
+    if !outages.0.keys().any(|node| is_disturbed(node)) {
         return false;
     }
-    let is_selected = |pod: &Object| {
-        let labels = &pod.metadata().labels;
-        let mut wanted = selector.iter();
-        *pod.key().namespace == *namespace
-            && wanted.all(|(name, value)| labels.get(name) == Some(value))
-    };
-    let replacing_since = outages.replacing_since(is_selected, now);
-    let pods: Vec<&Arc<Object>> = view
-        .list(&PODS, Some(namespace))
-        .filter(|pod| is_selected(pod))
-        .filter(|pod| !pod.is_terminating() && !is_terminal(pod.attribute("status.phase")))
-        .collect();
+    let replacing_since = outages.replacing_since(view, selection, now);
+    let mut pods = selection.pods(view);
+    pods.retain(|pod| !pod.is_terminating());
     if !pods.is_empty() {
         return pods.iter().any(|pod| {
             let created = pod.metadata().creation_timestamp;
@@ -200,17 +240,7 @@ pub(crate) fn expects_replacement(
     }
 
     // The old pod may have been deleted, and its replacement not created yet.
-    let wants_pods = |set: &Object| {
-        let value = set.value(None);
-        let spec = Workload(&value).spec();
-        let labels = spec.template().metadata().labels();
-        let mut wanted = selector.iter();
-        spec.replicas() != Some(0)
-            && wanted.all(|(name, value)| labels.get(name) == Some(value.as_str()))
-    };
-    let sets = view.list(&REPLICA_SETS, Some(namespace));
-    let mut sets = sets.chain(view.list(&STATEFUL_SETS, Some(namespace)));
-    replacing_since.is_some() && sets.any(|set| wants_pods(set))
+    replacing_since.is_some() && selection.is_wanted(view)
 }
 
 /// Wraps a stream so that a read or write that waits fails once `end` completes.
@@ -295,6 +325,7 @@ impl AsyncWrite for Ending {
 
 #[cfg(test)]
 mod tests {
+    use coracle_api::cluster::settings::PATIENCE;
     use serde_json::json;
 
     use super::*;
@@ -349,8 +380,10 @@ mod tests {
         expects_replacement(
             &view,
             &OutageCache::default(),
-            "default",
-            &selector,
+            Selection {
+                namespace: "default",
+                selector: &selector,
+            },
             at(SUSPECTED + after),
         )
     }
@@ -359,7 +392,8 @@ mod tests {
     fn a_service_waits_through_each_step_of_a_failover_but_not_for_ever() {
         for step in [pod("silent", Duration::ZERO), set(1), pod("", SUSPECTED)] {
             assert!(waits(step.clone(), Duration::ZERO), "{step}");
-            assert!(!waits(step.clone(), FAILOVER_MAX), "{step}");
+            assert!(waits(step.clone(), PATIENCE), "{step}");
+            assert!(!waits(step.clone(), PATIENCE + START_MAX), "{step}");
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_api::cluster::overflow::{self, Overflow};
-use coracle_api::{Request, Response, Uid};
+use coracle_api::{Object, Request, Response, Uid};
 use coracle_base::{Now, Rng};
 use coracle_os::watch;
 use coracle_runtime::budget::Budget;
@@ -108,6 +108,12 @@ pub trait Pods: Debug + Send + Sync {
     /// Returns a local pod's address, which is known before the pod's status reports it.
     fn address_of(&self, pod: &Uid) -> Option<IpAddr>;
 
+    /// Returns the pods that a node of this process knows to be ready.
+    fn ready_pods(&self, node: &str) -> Vec<Arc<Object>> {
+        let _ = node;
+        Vec::new()
+    }
+
     /// Whether a node belongs to a member on another machine.
     fn is_remote(&self, node: &str) -> bool;
 
@@ -162,6 +168,11 @@ pub trait Api: Debug + Send + Sync {
 
     /// Returns a random number generator for one task.
     fn fork_rng(&self) -> Rng;
+
+    /// Whether the member knows that it cannot reach a majority, so that its view stands still.
+    fn is_cut_off(&self) -> bool {
+        false
+    }
 
     /// The addresses at which the members listen, as far as this member knows them.
     fn member_addresses(&self) -> Vec<SocketAddr>;

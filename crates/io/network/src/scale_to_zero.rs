@@ -17,10 +17,12 @@ use crate::failover::OutageCache;
 
 mod hold;
 mod index;
+mod line;
 
 pub use hold::HeldCall;
 pub(crate) use hold::Hold;
 use index::Index;
+use line::Lines;
 
 /// The state of scale to zero on one member.
 #[derive(Debug, Default)]
@@ -28,6 +30,7 @@ pub struct Scaler {
     state: Mutex<State>,
     /// Signals a new entry in `State::wanted`.
     queued: Notify,
+    lines: Lines,
     /// The other reason to hold a connection.
     pub(crate) outages: OutageCache,
 }

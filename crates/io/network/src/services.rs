@@ -38,6 +38,7 @@ pub(crate) use datagrams::Flow;
 pub use datagrams::{Ends, Flows, receive};
 use desired::{HostPort, PortTarget, Purpose};
 pub use socket::Socket;
+pub(crate) use socket::SocketWatch;
 
 /// The interval for retrying a failed port. A wait for a Service outlasts it.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(2);

@@ -138,11 +138,16 @@ impl TestCluster {
             .map(|m| self.world.members[m].id)
     }
 
-    /// Sets a shared address, and runs until one of the members holds it.
-    pub fn share_address(&mut self) {
+    /// Begins to change one of the cluster's settings, which has its name in JSON.
+    pub fn change_setting(&mut self, name: &str, value: impl Into<serde_json::Value>) {
         let leader = self.who(Who::Leader);
         let process = self.world.process(self.world.index_of(leader));
-        self.world.change_setting(process, "address", "192.0.2.50");
+        self.world.change_setting(process, name, value);
+    }
+
+    /// Sets a shared address, and runs until one of the members holds it.
+    pub fn share_address(&mut self) {
+        self.change_setting("address", "192.0.2.50");
         for member in self.running_members() {
             self.set_address_candidate(member, true);
         }

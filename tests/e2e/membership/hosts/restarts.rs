@@ -81,10 +81,6 @@ fn a_machine_that_starts_alone_serves_a_rollout_that_ended_just_before_all_were_
         });
         until_served(&machines, version);
     }
-    // The next entry persists the commit index without a delay.
-    for name in ["first", "second"] {
-        machines.write_through(2, name);
-    }
     for member in machines.members.iter_mut().rev() {
         member.signal("KILL");
     }

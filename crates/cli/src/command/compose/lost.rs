@@ -5,6 +5,7 @@ use std::convert::Infallible;
 
 use anyhow::{Result, ensure};
 use coracle_api::typed::{Node, ObjectList, Pod};
+use coracle_api::workload::end::PodEnd;
 use http::Method;
 use serde_json::Value;
 
@@ -16,14 +17,23 @@ use crate::terminal::note;
 
 const NODES: &str = "/api/v1/nodes";
 
-/// Fails if one of the `obsolete` workloads may still be using its files on a lost node.
+/// An unfinished pod on a lost node.
+struct LostPod {
+    pod: Value,
+    end: PodEnd,
+}
+
+/// Fails if one of the `obsolete` workloads has a pod on a lost node that must stop first.
 pub(super) async fn check_can_stop(stack: &Stack<'_>, obsolete: &[&Value]) -> Result<()> {
-    for pod in pods(stack).await?.iter().filter(|pod| has_files(pod)) {
+    for LostPod { pod, .. } in &pods(stack).await? {
+        let Some(activity) = reason_to_wait(pod) else {
+            continue;
+        };
         let service = service_of(pod);
         let mut workloads = obsolete.iter().filter(|object| is_workload(object));
         ensure!(
             workloads.all(|workload| service_of(workload) != service),
-            "the service {service} must stop first, but it uses files on the lost node {0}; nothing was changed\n\
+            "the service {service} must stop first, but it {activity} on the lost node {0}; nothing was changed\n\
              Start that machine. If it is permanently lost, run: coracle members remove {0}",
             node_of(pod)
         );
@@ -31,12 +41,12 @@ pub(super) async fn check_can_stop(stack: &Stack<'_>, obsolete: &[&Value]) -> Re
     Ok(())
 }
 
-/// Finishes the deletion of the pods that have no files to release. Their node stops them when it
-/// returns.
+/// Finishes the deletion of the pods that the cluster has given up, unless they must stop first.
+/// Their node stops them when it returns.
 pub(super) async fn release(stack: &Stack<'_>) -> Result<()> {
     let path = collection("Pod", &stack.namespace)?;
-    for pod in pods(stack).await? {
-        if !Pod(&pod).metadata().is_terminating() || has_files(&pod) {
+    for LostPod { pod, end } in pods(stack).await? {
+        if end != PodEnd::GivenUp || reason_to_wait(&pod).is_some() {
             continue;
         }
         let path = format!("{path}/{}?gracePeriodSeconds=0", name_of(&pod));
@@ -71,29 +81,34 @@ pub(super) async fn keep_releasing(stack: &Stack<'_>) -> Result<Infallible> {
 }
 
 /// Returns the project's unfinished pods on lost nodes, or none if the user may not list nodes.
-async fn pods(stack: &Stack<'_>) -> Result<Vec<Value>> {
+async fn pods(stack: &Stack<'_>) -> Result<Vec<LostPod>> {
     let nodes = stack.connection.get(NODES).await.unwrap_or_default();
-    let lost: Vec<&str> = ObjectList(&nodes)
-        .items()
-        .iter()
-        .filter(|node| Node(node).ready().status() == "Unknown")
-        .map(name_of)
-        .collect();
-    if lost.is_empty() {
+    let nodes = ObjectList(&nodes).items();
+    if nodes.iter().all(|node| Node(node).is_ready()) {
         return Ok(Vec::new());
     }
     let list = stack.connection.get(&stack.list_of("Pod")?).await?;
-    let mut pods = ObjectList(&list).items().to_vec();
-    pods.retain(|pod| lost.contains(&node_of(pod)));
-    pods.retain(|pod| !Pod(pod).is_terminal());
-    Ok(pods)
+    let lost = ObjectList(&list).items().iter().filter_map(|pod| {
+        let node = nodes.iter().find(|node| name_of(node) == node_of(pod))?;
+        let end = PodEnd::of(Pod(pod), Node(node));
+        let pod = pod.clone();
+        end.is_unknown().then_some(LostPod { pod, end })
+    });
+    Ok(lost.collect())
 }
 
 fn node_of(pod: &Value) -> &str {
     Pod(pod).spec().node_name()
 }
 
-fn has_files(pod: &Value) -> bool {
+/// Returns what a pod does that forbids a successor until it has stopped.
+fn reason_to_wait(pod: &Value) -> Option<&'static str> {
     let mut volumes = Pod(pod).spec().volumes();
-    volumes.any(|volume| volume.host_path().exists() || volume.persistent_volume_claim().exists())
+    let mut owners = Pod(pod).metadata().owner_references();
+    if volumes.any(|it| it.host_path().exists() || it.persistent_volume_claim().exists()) {
+        Some("uses files")
+    } else {
+        let is_job = owners.any(|owner| owner.kind() == "Job");
+        is_job.then_some("may still be running")
+    }
 }

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use coracle::cli;
-use coracle_api::cluster::settings::{FAST_NODE_GRACE, FAST_TOLERATION};
 use coracle_routes::table::{GetSettings, MeetMember};
 use coracle_routes::types::AddressParameters;
 
@@ -71,12 +70,8 @@ pub(super) async fn check_settings(up: &Up, connection: &Connection) -> Result<(
         return Ok(());
     }
     let current = connection.call(GetSettings, &(), &()).await?;
-    let grace = current
-        .node_grace_seconds
-        .unwrap_or(FAST_NODE_GRACE.as_secs());
-    let toleration = current
-        .pod_toleration_seconds
-        .unwrap_or(FAST_TOLERATION.as_secs());
+    let grace = current.member_grace().as_secs();
+    let toleration = current.member_toleration().as_secs();
 
     let mut changes = Changes(Vec::new());
     changes.compare("node-grace", up.node_grace, Some(grace));

@@ -45,7 +45,7 @@ pub const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// [suspect](crate::typed::Node::is_suspect).
 ///
 /// A wireless network often drops out for longer than this, so a suspicion may trigger only actions
-/// that do no harm if the node is still running.
+/// that are known to do no harm if the node is still running.
 pub const NODE_SUSPICION: Duration = Duration::from_secs(2);
 /// How long a worker may be silent before it is suspect. It gets more time than a full member,
 /// because its heartbeats pause when the member that relays them is lost.
@@ -56,11 +56,9 @@ pub const FAST_NODE_GRACE: Duration = Duration::from_secs(8);
 /// The default grace period of a worker. It is longer, because a worker needs six seconds to notice
 /// that the member that relays its heartbeats is lost.
 pub const FAST_WORKER_GRACE: Duration = Duration::from_secs(12);
-/// How long pods stay by default on a node with [`FEATURE_FAST_FAILOVER`], once it is unreachable.
-pub const FAST_TOLERATION: Duration = Duration::from_secs(2);
-/// How long a pod with a stand-in stays by default on an unreachable node. It can stay longer than
-/// other pods, because no client waits for its eviction.
-pub const STAND_IN_TOLERATION: Duration = Duration::from_secs(30);
+/// How long a full member may be silent by default before its pods are replaced. A laptop that drops
+/// off a wireless network is usually back by then, with whatever its pods had not saved.
+pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A level of Kubernetes' Pod Security Standards, ordered from least to most restrictive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -107,8 +105,8 @@ pub struct ClusterSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_grace_seconds: Option<u64>,
     /// How many seconds a pod without its own toleration stays bound to a node that is unreachable
-    /// or not ready, from 0 to 86,400. If it is absent, a pod stays for 2 on an unreachable member,
-    /// or for 30 if it has a stand-in, and otherwise for Kubernetes' 300.
+    /// or not ready, from 0 to 86,400. If it is absent, a pod stays on an unreachable member
+    /// for what the grace period leaves of 30 seconds, and otherwise for Kubernetes' 300.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod_toleration_seconds: Option<u64>,
     /// How many seconds a voter may be unresponsive before a non-voting member replaces it, from 5
@@ -220,6 +218,24 @@ impl ClusterSettings {
     pub fn node_grace(&self) -> Duration {
         self.node_grace_seconds
             .map_or(KUBERNETES_NODE_GRACE, Duration::from_secs)
+    }
+
+    /// How long a full member may miss heartbeats before it counts as unreachable.
+    pub fn member_grace(&self) -> Duration {
+        self.node_grace_seconds
+            .map_or(FAST_NODE_GRACE, Duration::from_secs)
+    }
+
+    /// How long a pod without its own toleration stays on a member that counts as unreachable.
+    pub fn member_toleration(&self) -> Duration {
+        let rest = PATIENCE.saturating_sub(self.member_grace());
+        self.pod_toleration_seconds
+            .map_or(rest, Duration::from_secs)
+    }
+
+    /// How long a full member may be silent before a pod without its own toleration is replaced.
+    pub fn patience(&self) -> Duration {
+        self.member_grace() + self.member_toleration()
     }
 
     /// How long a node keeps the files of a deleted or replaced claim.

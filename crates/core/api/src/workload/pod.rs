@@ -26,6 +26,11 @@ pub const LOST_BY_NODE: &str = "LostByNode";
 /// to Coracle, and absent from a pod that never had such a port.
 pub const LISTENS_ON_LOOPBACK: &str = "coracle.dev/ListensOnLoopback";
 
+/// The condition of a pod whose programs cannot rely on any state of their own: each request or call
+/// may get another instance, and none has created a file. It is specific to Coracle, and absent from
+/// a pod for which it never held.
+pub const STATELESS: &str = "coracle.dev/Stateless";
+
 /// The condition of a pod with a WebAssembly service that gets more requests than it has instances
 /// for. It is specific to Coracle, and absent from a pod that was never overloaded.
 pub const OVERLOADED: &str = "coracle.dev/Overloaded";

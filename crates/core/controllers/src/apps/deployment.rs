@@ -44,7 +44,10 @@ impl Controller for DeploymentController {
                 owners_of(view, set, &DEPLOYMENTS, "Deployment")
             }),
             Watch::of_metadata(PODS, recreating_deployment_of_pod).when(|old, new| {
-                is_terminal(new.attribute("status.phase")) || old.metadata() != new.metadata()
+                // A deleted pod is given up by a change of its status.
+                is_terminal(new.attribute("status.phase"))
+                    || new.is_terminating()
+                    || old.metadata() != new.metadata()
             }),
             Watch::of_latest(NODES, |view, node| {
                 let pods = given_up_pods(view, node).into_iter();

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::NODES;
+use coracle_api::resources::{JOBS, NODES};
 use coracle_api::{FOREGROUND, ORPHAN, Object, ObjectKey, OwnerReference, Uid};
 use coracle_store::View;
 use serde_json::json;
@@ -50,7 +50,9 @@ impl Controller for GarbageCollector {
 
     fn watches(&self) -> Vec<Watch> {
         vec![
-            Watch::every(affected_keys).when(|old, new| old.metadata() != new.metadata()),
+            // A deleted pod is given up by a change of its status.
+            Watch::every(affected_keys)
+                .when(|old, new| new.is_terminating() || old.metadata() != new.metadata()),
             Watch::of_latest(NODES, |view, node| {
                 let pods = given_up_pods(view, node).into_iter();
                 pods.flat_map(|pod| affected_keys(view, pod)).collect()
@@ -295,8 +297,9 @@ fn delete_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
         let blocks = references
             .iter()
             .any(|reference| reference.uid == *uid && reference.block_owner_deletion == Some(true));
+        // A Job's successor may be a migration, which must not run beside this one.
         blocks
-            && !is_given_up(view, dependent)
+            && (owner.key().resource == JOBS || !is_given_up(view, dependent))
             && dependent
                 .metadata()
                 .uid

@@ -5,6 +5,7 @@ use coracle_api::events::incident::{CRASHED, EVICTED, FAILED_OVER, NODE_RESTARTE
 use coracle_api::phrases;
 use coracle_api::resources::NODES;
 use coracle_api::typed::{ContainerStateTerminated, ContainerStatus, Node, Pod, StringMap};
+use coracle_api::workload::end::VOLUME_FAILOVER;
 use coracle_api::workload::pod::{DISRUPTION_TARGET, LOST_BY_NODE};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Timestamp;
@@ -12,7 +13,6 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::object::{read, uncached_value_of};
-use crate::pod::VOLUME_FAILOVER;
 use crate::workload::history::template_hash;
 
 /// The most characters in a cause. A cause can quote a termination message, whose length the

@@ -3,18 +3,21 @@
 //!
 //! The pods of a member that is down are an exception. Kubernetes' default toleration would leave
 //! them there for five minutes, and then delete them even if they cannot run anywhere else.
-//! Instead, a pod with only the default toleration is deleted within seconds if it
+//! Instead, a pod with only the default toleration is deleted after the cluster's patience if it
 //! [may move](crate::mobility), and otherwise not at all. A pod that would leave its data behind on
 //! such a member stays even after its own toleration has expired.
+//!
+//! A pod that somebody else has deleted on such a member is marked as evicted after the same time,
+//! which gives it up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::cluster::settings::{FAST_TOLERATION, KUBERNETES_TOLERATION, STAND_IN_TOLERATION};
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::storage::data::Place;
-use coracle_api::typed::{Node, Workload, seconds};
+use coracle_api::typed::{Node, seconds};
+use coracle_api::workload::end::{PodEnd, TAINT_EVICTION};
 use coracle_api::workload::taint::{NOT_READY, Taint, UNREACHABLE, tolerations_of};
 use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::{Collect as _, Instant, LookupMap, Now, Timestamp};
@@ -22,17 +25,15 @@ use coracle_store::View;
 use serde_json::json;
 
 use super::plans::Plans;
-use crate::mobility::{Stay, data_of, is_bound_to_data, is_given_up};
+use crate::mobility::{
+    Stay, Toleration, data_of, is_bound_to_data, is_given_up, is_isolated, may_be_given_up,
+};
 use crate::node::NodeHealth;
 use crate::object::{
     conditions_of, delete, notice, patch_status, read, set_condition, value_of, warning,
 };
-use crate::pod::PodEntry;
 use crate::storage::replicated_volume::failover::{RECHECK_INTERVAL, RETURN_GRACE};
 use crate::{Action, Context, Controller, Outcome, Watch};
-
-/// The reason of the condition `DisruptionTarget` of a pod that this controller has evicted.
-pub(crate) const EVICTED: &str = "DeletionByTaintManager";
 
 #[derive(Debug, Default)]
 pub(crate) struct TaintEvictionController {
@@ -99,24 +100,20 @@ impl TaintEvictionController {
             // The leader's clock may have been set back since it first saw the taint.
             let since = first_seen.min(now.wall);
             waiting.first_seen.insert(taint.key.clone(), since);
-            let entry = context.pods.pod(pod.key());
-            // A stand-in already serves the pod's clients, so its eviction is less urgent.
-            let toleration = if entry.is_some_and(PodEntry::has_stand_in) {
-                STAND_IN_TOLERATION
-            } else {
-                FAST_TOLERATION
-            };
-            left = (since + toleration).saturating_since(now.wall);
+            left = (since + settings.member_toleration()).saturating_since(now.wall);
         }
         left = left.max(self.not_before.saturating_since(now.mono));
         if !left.is_zero() {
             // Check again soon, because the user may shorten the toleration in the meantime.
             return left.min(RECHECK_INTERVAL);
         }
-        // If only one node is ready, that node may be the one that is cut off, while the pod is
-        // still serving its clients. So the pod is not evicted early, unless it never started.
+        // The deletion was somebody else's decision.
+        if pod.is_terminating() {
+            return Duration::ZERO;
+        }
+        let node = pod.attribute("spec.nodeName");
         let has_served = pod.attribute("status.phase") != "Pending";
-        let reason = if is_early && has_served && !has_two_ready_nodes(view) {
+        let reason = if is_early && has_served && is_isolated(view, node) {
             Some(Stay::Isolation)
         } else {
             self.plans.reason_to_stay(context, pod)
@@ -133,7 +130,6 @@ impl TaintEvictionController {
         // at the latest when the toleration expires.
         let was_reported = before.is_some_and(|before| before != Stay::Isolation);
         if !was_reported && *reason != Stay::Isolation {
-            let node = pod.attribute("spec.nodeName");
             let message = format!("Node {node} is down, but the pod is not evicted. {reason}");
             events.push(warning(pod, "FailoverBlocked", message));
         }
@@ -151,24 +147,11 @@ fn is_left_to_cluster(view: &View, pod: &Object, taint: &Taint) -> bool {
     if !is_member || !matches!(taint.key.as_str(), UNREACHABLE | NOT_READY) {
         return false;
     }
-    let defaults = [KUBERNETES_TOLERATION, view.settings().pod_toleration()];
-    let toleration = taint.toleration_seconds(&tolerations_of(pod)).map(seconds);
-    let owner = pod.metadata().controller();
-    let owner = owner.and_then(|owner| value_of(view, view.by_uid(&owner.uid)?));
-    // A toleration in the workload's template is the user's choice, even if its time equals the
-    // default.
-    let is_in_template = owner.is_some_and(|owner| {
-        let mut tolerations = Workload(&owner).spec().template().spec().tolerations();
-        tolerations.any(|toleration| toleration.tolerates(taint))
-    });
-    let is_default = toleration.is_some_and(|time| defaults.contains(&time)) && !is_in_template;
-    is_default || (toleration.is_some() && is_bound_to_data(view, pod))
-}
-
-fn has_two_ready_nodes(view: &View) -> bool {
-    let nodes = view.list(&NODES, None);
-    let health = nodes.filter_map(|node| view.typed::<NodeHealth>(node.key()));
-    health.filter(|node| node.ready == "True").nth(1).is_some()
+    match Toleration::of(view, pod, taint) {
+        Toleration::Default => true,
+        Toleration::Own(_) => is_bound_to_data(view, pod),
+        Toleration::Unlimited => false,
+    }
 }
 
 /// Returns the time from which a pod's toleration counts.
@@ -197,7 +180,11 @@ impl Controller for TaintEvictionController {
             self.waiting.remove(key);
             return Outcome::default();
         };
-        if entry.is_terminating() || entry.pod.is_terminal() {
+        let awaits_giving_up = || {
+            may_be_given_up(context.view, &entry.object)
+                && context.view.end_of(&entry.object) == PodEnd::Unknown
+        };
+        if entry.pod.is_terminal() || (entry.is_terminating() && !awaits_giving_up()) {
             self.waiting.remove(key);
             return Outcome::default();
         }
@@ -353,7 +340,7 @@ fn evict(context: Context<'_>, pod: &Arc<Object>) -> Vec<Action> {
             &mut conditions,
             "DisruptionTarget",
             "True",
-            EVICTED,
+            TAINT_EVICTION,
             message,
             context.now.wall,
         );

@@ -99,8 +99,11 @@ fn scenarios() -> Vec<(&'static str, String)> {
             pod/q owner=sts/db node=a"#)),
         ("stand-in-controller", format!(r#"node/a {MEMBER} Ready=True spec.taints=[{{"key":"node.kubernetes.io/unreachable","effect":"NoSchedule"}}]
             node/b {MEMBER} Ready=True
-            rs/web replicas=1
+            rs/web replicas=2
             pod/p owner=rs/web node=a ready=true"#)),
+        ("host-path-controller", r#"node/a Ready=True label=node-role.kubernetes.io/control-plane:
+            rs/web replicas=1
+            pod/p owner=rs/web node=a ready=true spec.nodeSelector={"kubernetes.io/hostname":"a"} spec.volumes=[{"name":"v","hostPath":{"path":"/v"}}]"#.into()),
         ("rebalance-controller", format!("node/a {MEMBER} Ready=True spec.unschedulable=true
             node/b {MEMBER} Ready=True
             node/c {MEMBER} Ready=True

@@ -1,7 +1,8 @@
 //! Starts stand-ins for the pods of a suspect node.
 //!
 //! A node that has been silent for a moment may well return, so it is too early to evict its pods.
-//! A stand-in is an extra pod on another node, which serves while the old pod stays. If the node
+//! A workload that is known to run well twice gets a stand-in: an extra pod on another node, which
+//! serves while the old pod stays. If the node
 //! returns, the ReplicaSet deletes the stand-in. If the node is lost, the old pod is evicted, and
 //! the stand-in remains as its replacement.
 

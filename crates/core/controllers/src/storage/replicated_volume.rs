@@ -26,7 +26,7 @@ use coracle_volume::placement::{
 use coracle_volume::{ReplicatedVolume, placement_annotations, report_annotations};
 use serde_json::{Value, json};
 
-use self::failover::Patience;
+use self::failover::Timers;
 use super::persistent_volume::uses;
 use crate::object::{notice, patch, read, warning};
 use crate::{Action, Context, Controller, Outcome, Verb, Watch};
@@ -46,7 +46,7 @@ struct Memory {
     /// The Events of the last reconcile that produced nothing but Events. They are not recorded
     /// again while they stay the same.
     reported: Vec<Action>,
-    patience: Patience,
+    timers: Timers,
 }
 
 /// A volume, with all the state that the controller needs to decide about it.
@@ -90,10 +90,10 @@ impl Controller for ReplicatedVolumeController {
         };
         let memory = self.volumes.entry(key.clone()).or_default();
         if let Some(jumped_at) = self.clock_jumped_at {
-            memory.patience.nodes_return(jumped_at);
+            memory.timers.nodes_return(jumped_at);
         }
         let volume = PersistentVolume(&value);
-        let mut outcome = decide(context, &object, volume, &mut memory.patience);
+        let mut outcome = decide(context, &object, volume, &mut memory.timers);
         let actions = &mut outcome.actions;
         if actions.iter().all(|action| action.verb() == Verb::Event) {
             let before = std::mem::replace(&mut memory.reported, actions.clone());
@@ -155,7 +155,7 @@ fn decide(
     context: Context<'_>,
     object: &Object,
     volume: PersistentVolume<'_>,
-    patience: &mut Patience,
+    timers: &mut Timers,
 ) -> Outcome {
     let view = context.view;
     let Some(replicated) = ReplicatedVolume::of(volume) else {
@@ -193,7 +193,7 @@ fn decide(
     if let Some(node) = replicated.reports.keys().find(is_stale) {
         return vec![annotate(object, &report_annotations(node, None))].into();
     }
-    let mut outcome = failover::replace_pods(context, &situation, patience);
+    let mut outcome = failover::replace_pods(context, &situation, timers);
     if let Some(claim) = claim_object {
         let deletions = failover::finish_interrupted(view, claim.key());
         outcome.actions.extend(deletions);

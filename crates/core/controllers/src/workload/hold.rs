@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use coracle_api::typed::PodStatus;
+use coracle_api::workload::end::VOLUME_FAILOVER;
 use coracle_api::workload::pod::DISRUPTION_TARGET;
 use coracle_api::{Fields, Object, Revision};
 use coracle_base::{Backoff, Instant, Now};
 
-use crate::pod::{PodEntry, VOLUME_FAILOVER};
+use crate::pod::PodEntry;
 
 /// A pod that fails before this age counts as failing immediately. Its replacement would probably
 /// fail too.

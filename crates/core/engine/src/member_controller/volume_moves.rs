@@ -19,6 +19,7 @@ use coracle_api::storage::{
     self, DIRECTORY, LAST_MOVE, MOVE, MOVE_FAILED, MOVED_FROM, Move, RESTORE_PENDING, attribute,
 };
 use coracle_api::typed::PersistentVolume;
+use coracle_api::workload::end::PodEnd;
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
 use coracle_base::LookupMap;
 use coracle_controllers::{Watch, volume_users};
@@ -253,13 +254,14 @@ impl VolumeMoves {
                 })
             });
         }
-        // A lost node never confirms that its pods have terminated, and a restore needs nothing
-        // from it.
         let is_lost = from != self.node && !is_ready(view, &from);
         if is_lost && !move_spec.restores && !progress.is_staged {
             return patch(&volume, failure(&format!("node {from:?} is not ready")));
         }
-        if !is_lost && pods.iter().any(|pod| is_earlier(pod)) {
+        // A lost node never confirms that its pods have terminated. They cannot reach the new
+        // files, and a restore needs nothing from that node.
+        let is_awaited = |pod: &Object| is_earlier(pod) && view.end_of(pod) == PodEnd::Awaited;
+        if pods.iter().any(|pod| is_awaited(pod)) {
             return Step::end(Requeue::After(POLL));
         }
         if is_replicated {

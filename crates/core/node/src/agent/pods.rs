@@ -667,6 +667,9 @@ impl Pods {
             RuntimeEvent::LoadReported { id, overload } => {
                 self.with(&id.pod, |worker| worker.load_reported(&id, overload));
             }
+            RuntimeEvent::StateReported { id, is_stateless } => {
+                self.with(&id.pod, |worker| worker.state_reported(&id, is_stateless));
+            }
             RuntimeEvent::Probed { id, result } => {
                 if let Some(uid) = context.shared.probes.remove(&id) {
                     self.with(&uid, |worker| worker.probed(id, &result, context));

@@ -62,6 +62,7 @@ impl Container {
                 }
                 self.loopback_ports.clear();
                 self.overload = None;
+                self.is_stateless = None;
                 self.create_backoff.reset();
                 self.event(
                     pod,

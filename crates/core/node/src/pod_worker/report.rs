@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 
 use super::setup::Sandbox;
 use super::{Context, PodWorker, Step};
-use crate::RequestId;
 use crate::container::Container;
 use crate::context::Purpose;
 use crate::spec::pod_spec::{digest, value_of};
 use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
+use crate::{Output, RequestId};
 
 /// The initial and maximum backoff between attempts to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
@@ -89,6 +89,8 @@ pub(super) struct Report {
     frozen: Option<Arc<Object>>,
     /// Whether the agent has completed its delete request. Finalizers may still hold the pod.
     deleted: bool,
+    /// The value of the last [`Output::ReadinessChanged`].
+    is_ready: bool,
 }
 
 #[derive(Debug)]
@@ -140,6 +142,7 @@ impl Report {
             inherited: status.start_time().is_some(),
             frozen: None,
             deleted: false,
+            is_ready: false,
         }
     }
 
@@ -227,6 +230,19 @@ impl PodWorker {
         !matches!(self.step, Step::Preparing | Step::Running)
             || self.main_containers().all(Container::is_ready)
             || self.report.due.is_none_or(|due| due <= now)
+    }
+
+    /// Tells the driver if the pod's readiness has changed, whether or not a status can be stored.
+    pub(super) fn announce_readiness(&mut self, context: &mut Context<'_>) {
+        let config = &context.shared.config;
+        let is_ready = config.fast_failover
+            && self.step == Step::Running
+            && !self.deleting
+            && self.status_parts(config).is_ready();
+        if std::mem::replace(&mut self.report.is_ready, is_ready) != is_ready {
+            let pod = Arc::clone(&self.pod.object);
+            context.out.push(Output::ReadinessChanged { pod, is_ready });
+        }
     }
 
     /// Sends all gathered changes in one patch, once no input waits and no request is in flight.

@@ -3,11 +3,12 @@
 //! A Job's template cannot change, so a file with a migration could be released only once. No other
 //! kind is replaced, because deleting it may lose data or interrupt a service.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::{JOBS, PERSISTENT_VOLUME_CLAIMS};
+use coracle_api::resources::{JOBS, PERSISTENT_VOLUME_CLAIMS, PODS};
 use coracle_api::typed::AnyObject;
-use coracle_api::{ObjectKey, Reason, Status};
+use coracle_api::{Object, ObjectKey, Reason, Status};
 use coracle_store::View;
 use http::Method;
 use serde_json::{Value, json};
@@ -76,6 +77,11 @@ impl Pass<'_> {
         let path = served.path(namespace, name);
         let key = ObjectKey::new(JOBS, namespace.unwrap_or_default(), name);
         self.check_owns_no_claim(&key)?;
+        let view = self.caller.view();
+        if let Some(job) = view.object(&key) {
+            check_can_stop(&view, job)?;
+        }
+        drop(view);
         let uid = AnyObject(old).metadata().uid();
         let mut options = json!({"propagationPolicy": "Foreground", "preconditions": {"uid": uid}});
         if self.is_check {
@@ -99,14 +105,33 @@ impl Pass<'_> {
     }
 
     async fn until_gone(&self, key: &ObjectKey, uid: &str) -> Result<(), Status> {
-        let is_gone = |view: &View| {
-            let current = view.object(key).and_then(|job| job.metadata().uid.as_ref());
-            current.is_none_or(|it| it.as_str() != uid).then_some(())
+        let outcome = |view: &View| {
+            let is_old = |job: &&Arc<Object>| job.metadata().uid.as_ref() == Some(&uid.into());
+            match view.object(key).filter(is_old) {
+                None => Some(Ok(())),
+                Some(job) => check_can_stop(view, job).err().map(Err),
+            }
         };
-        let waited = self.caller.observer.until(DELETION_WAIT, is_gone).await;
+        let waited = self.caller.observer.until(DELETION_WAIT, outcome).await;
         let message = "the old Job is being deleted; apply the file again when it is gone";
-        waited.map_err(|_| Status::failure(504, Some(Reason::Timeout), message))
+        waited.map_err(|_| Status::failure(504, Some(Reason::Timeout), message))?
     }
+}
+
+/// Fails if nobody can tell when a pod of the Job has stopped.
+fn check_can_stop(view: &View, job: &Object) -> Result<(), Status> {
+    let dependents = job.metadata().uid.iter().flat_map(|uid| view.owned_by(uid));
+    let mut pods = dependents.filter(|it| it.key().resource == PODS);
+    let Some(pod) = pods.find(|pod| view.end_of(pod).is_unknown()) else {
+        return Ok(());
+    };
+    let node = pod.attribute("spec.nodeName");
+    let message = format!(
+        "the old Job's pod {} may still be running on the machine {node}, which does not respond; \
+         start that machine, or run `coracle members remove {node}` if it is gone for good",
+        pod.key().name
+    );
+    Err(Status::failure(409, Some(Reason::Conflict), message))
 }
 
 /// Rewords the rejection of a change to a Job. Kubernetes' message prints the whole template.

@@ -167,7 +167,7 @@ impl Callee {
         if target.resource != SERVICES {
             return workload_outlook(&plane.view(), target);
         }
-        let mut hold = Hold::new(plane, target);
+        let mut hold = Hold::new(plane, &self.0);
         let view = hold.demand();
         if hold.expects_pods {
             return Outlook::ScalingUp;

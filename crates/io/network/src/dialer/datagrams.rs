@@ -11,10 +11,9 @@ use tokio::net::UdpSocket;
 use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use super::endpoints::{self, Endpoint};
+use super::endpoints::Endpoint;
 use super::{
-    Protocol, Resolved, ServicePort, candidates, count, dial_address, dial_pod, is_silent,
-    permit_endpoint,
+    Protocol, Resolved, ServicePort, count, dial_address, dial_pod, is_silent, permit_endpoint,
 };
 use crate::framing::{read_datagram, write_datagram};
 use crate::scale_to_zero::Hold;
@@ -52,7 +51,7 @@ async fn dial_endpoint(
         return Ok((dns::connect(plane, client), None));
     }
     let open = count(plane, to);
-    let (candidates, _) = candidates(plane, &mut Hold::new(plane, &to.service), to).await?;
+    let (candidates, _) = super::attempts::candidates(plane, &mut Hold::new(plane, to), to).await?;
     let affinity = candidates.affinity;
     let mut last = OpenError::refused("connection refused");
     let mut order = plane.balancer.order(to, candidates, Instant::now());
@@ -107,7 +106,7 @@ pub(crate) fn still_accepts(
         return true;
     };
     let is_same = |other: &Endpoint| other.is_at(endpoint);
-    endpoints::candidates(&plane.view(), to)
+    super::own_pods::candidates(plane, &plane.view(), to)
         .is_ok_and(|candidates| candidates.endpoints.iter().any(is_same))
 }
 

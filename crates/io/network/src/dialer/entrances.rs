@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use super::{End, Protocol, ServicePort, Via, dial_service, own_address};
 use crate::DataPlane;
+use crate::services::SocketWatch;
 
 /// A port that this member publishes, or would if it could open it.
 #[derive(Debug)]
@@ -136,6 +137,7 @@ impl Entrance {
             peer: from.to_string(),
             via: Via::Anyhow,
             from: End::Pod(from.clone()),
+            socket: SocketWatch::default(),
         }
     }
 

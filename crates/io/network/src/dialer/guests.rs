@@ -17,6 +17,7 @@ use super::{
     own_address, resolve_name,
 };
 use crate::DataPlane;
+use crate::services::SocketWatch;
 
 /// Normalizes an address. An IPv4-mapped address becomes IPv4, and the unspecified address means
 /// the pod itself.
@@ -60,6 +61,7 @@ pub fn datagrams_from_pod<'a>(
                 peer,
                 via,
                 from,
+                socket: SocketWatch::default(),
             })
         };
         let resolved = match endpoints::service_at(&view, to.ip()) {

@@ -11,6 +11,7 @@ use super::names::{self, Name};
 use super::{End, PodPort, Protocol, Resolved, ServicePort, Via, endpoints};
 use crate::DataPlane;
 use crate::dns::names::CLUSTER_DOMAIN;
+use crate::services::SocketWatch;
 
 /// Opens a connection for the embedding program, which policies see as a node.
 ///
@@ -37,6 +38,7 @@ pub fn dial_from_host<'a>(
                 peer,
                 via: Via::Anyhow,
                 from: End::Host,
+                socket: SocketWatch::default(),
             })
         };
         let resolved = match names::look_up(&view, "default", &to.host) {

@@ -14,6 +14,7 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use super::lookups::lookup;
 use super::*;
 use crate::Pods;
+use crate::services::SocketWatch;
 use crate::testing::{duplex, plane, view_of};
 
 /// The node `here` is local, and `there` belongs to another member. The listed pods refuse
@@ -119,6 +120,7 @@ fn to(namespace: &str, service: &str, port: u16) -> ServicePort {
         peer: "me".into(),
         via: Via::Anyhow,
         from: End::Node,
+        socket: SocketWatch::default(),
     }
 }
 
@@ -290,6 +292,36 @@ async fn connections_to_a_stopped_deployment_are_held_in_bounded_number_and_time
         0,
         "a port that the Service lacks is refused at once"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_connections_go_on_in_their_order_of_arrival() {
+    let metadata = |uid| json!({"namespace": "shop", "name": "web", "uid": uid, "annotations": {"coracle.dev/scale-to-zero": "5s"}});
+    let labels = json!({"a": "b"});
+    let stopped = view_of(&[
+        json!({"kind": "Service", "metadata": metadata("web"), "spec": {"clusterIP": "10.43.0.5", "selector": labels, "ports": [{"port": 80}]}}),
+        json!({"kind": "Deployment", "metadata": metadata("d"), "spec": {"replicas": 0, "template": {"metadata": {"labels": labels}}}}),
+    ]);
+    let (member, views) = coracle_os::watch::channel(stopped.clone());
+    let plane = Arc::new(DataPlane {
+        views,
+        ..Arc::into_inner(plane(stopped, World::default(), None)).unwrap()
+    });
+    let (connected, mut order) = tokio::sync::mpsc::unbounded_channel();
+    for number in 0..20 {
+        let (plane, connected) = (Arc::clone(&plane), connected.clone());
+        tokio::spawn(async move {
+            assert_eq!(reached(&plane).await, "runtime a:3000");
+            connected.send(number).unwrap();
+        });
+        // Paused time advances only when the new connection is held.
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+    }
+    drop(connected);
+    member.send_replace(view(&[("a", "here")], &[]));
+    for number in 0..20 {
+        assert_eq!(order.recv().await, Some(number));
+    }
 }
 
 #[tokio::test]

@@ -31,6 +31,7 @@ use crate::copy::copy_bidirectional;
 use crate::dialer::neighbors::{Chosen, Neighbor, choose_or_dial};
 use crate::dialer::{self, DATAGRAM_MAX, Protocol, Resolved};
 use crate::scale_to_zero::is_scaled;
+use crate::services::{self, SocketWatch};
 use crate::services::{Ends, Flow, Flows};
 use crate::{DataPlane, accept, dns};
 
@@ -141,7 +142,8 @@ impl Handshakes {
             self.0.lock().remove(&ends);
             verdicts.send((syn, verdict))
         };
-        let backend = match dial(&plane, from.ip(), to, neighbor_of).await {
+        let dialing = dial(&plane, from.ip(), to, neighbor_of, SocketWatch::default());
+        let backend = match dialing.await {
             Some(Chosen::Stream(backend)) => backend,
             Some(Chosen::Neighbor(neighbor)) => {
                 let _ = finish(Verdict::Forward(route_to(neighbor))).await;
@@ -272,6 +274,7 @@ async fn dial(
     from: IpAddr,
     to: SocketAddr,
     neighbor_of: Option<Ipv4Addr>,
+    socket: SocketWatch,
 ) -> Option<Chosen> {
     let dialed = if !may_enter(plane, to.ip()) {
         Err(OpenError::other("the address is outside the cluster"))
@@ -279,7 +282,10 @@ async fn dial(
         let owner = dialer::owner_at(plane, from);
         Ok(Chosen::Stream(dns::connect(plane, owner)))
     } else {
-        let resolved = dialer::resolved(plane, from, to, Protocol::Tcp);
+        let mut resolved = dialer::resolved(plane, from, to, Protocol::Tcp);
+        if let Resolved::Service(port) = &mut resolved {
+            port.socket = socket;
+        }
         match (resolved, neighbor_of) {
             (Resolved::Service(port), Some(client)) => choose_or_dial(plane, port, client).await,
             (resolved, _) => dialer::dial_resolved(plane, &resolved)
@@ -300,13 +306,13 @@ async fn join(
     client: accept::Connection,
     from: SocketAddr,
 ) {
-    // A client that bypassed the queue is already connected. Send it a reset instead of a clean end
-    // of stream.
-    let refuse = |client: &TcpStream| drop(SockRef::from(client).set_linger(Some(Duration::ZERO)));
-    let Some(to) = original_destination_of(client.socket()) else {
-        return refuse(client.socket());
-    };
+    let to = original_destination_of(client.socket());
     let _ = client.socket().set_nodelay(true);
+    let client = services::Socket::new(client);
+    // A client that bypassed the queue is already connected, so a refusal has to be a reset.
+    let Some(to) = to else {
+        return client.reset_on_close();
+    };
     let waiting = handshakes
         .0
         .lock()
@@ -315,12 +321,12 @@ async fn join(
         .map(|(backend, _)| backend);
     let backend = match waiting {
         Some(backend) => Some(Chosen::Stream(backend)),
-        None => dial(plane, from.ip(), to, None).await,
+        None => dial(plane, from.ip(), to, None, client.watch()).await,
     };
     let Some(Chosen::Stream(backend)) = backend else {
-        return refuse(client.socket());
+        return client.reset_on_close();
     };
-    if let Err(error) = copy_bidirectional(client, backend.compat()).await {
+    if let Err(error) = copy_bidirectional(client.compat(), backend.compat()).await {
         tracing::debug!(%from, %to, %error, "a connection into the cluster failed");
     }
 }

@@ -35,6 +35,7 @@ use super::upload::{Upload, UploadGuard};
 use crate::DataPlane;
 use crate::copy::copy_upgraded;
 use crate::dialer::{self, End, EndpointKey, Protocol, ServicePort, Taken, Via};
+use crate::services::SocketWatch;
 use crate::traffic::Open;
 use crate::unread::is_grpc;
 
@@ -550,6 +551,7 @@ fn service_port(
             peer: client.to_string(),
             via: Via::Proxy,
             from,
+            socket: SocketWatch::default(),
         },
         is_http2,
     ))

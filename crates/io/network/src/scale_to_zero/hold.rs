@@ -1,5 +1,9 @@
-//! A connection that waits for a pod of its Service, which is scaling up from zero or failing over.
-//! The client's bytes stay unread meanwhile.
+//! A connection that waits for a pod of its Service, which is scaling up from zero, failing over or
+//! being updated. The client's bytes stay unread meanwhile.
+//!
+//! A client that gives up usually sends its request again. If the abandoned one ran later, it could
+//! overwrite what a newer one has written. So a held connection ends when its client closes, and
+//! the others go on one at a time, in their order of arrival.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +15,21 @@ use coracle_runtime::OpenError;
 use coracle_store::View;
 use tokio::time::Instant;
 
+use super::line::Place;
 use super::{Scaler, behind};
 use crate::DataPlane;
+use crate::dialer::ServicePort;
 
 /// How long a connection is held. The node may have to pull and compile the image.
 const HOLD_MAX: Duration = Duration::from_mins(1);
 /// How often a held connection tries again during a failover. A machine can return, and a
 /// replacement can begin to listen, without any change to an endpoint.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a connection that waits for its turn checks on its client, to make room for others.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A connection that takes this long to open counts as held, although it has not waited for a pod.
+/// The pod's machine has then been silent, but too briefly for anybody to notice.
+const SLOW_OPEN: Duration = Duration::from_secs(1);
 /// How many connections a member holds for one Service, for one namespace, and for all. Each has a
 /// socket and a task.
 const HELD_PER_SERVICE_MAX: usize = 1024;
@@ -29,10 +40,11 @@ const HELD_MAX: usize = 4096;
 #[derive(Debug)]
 pub(crate) struct Hold<'a> {
     plane: &'a DataPlane,
-    service: &'a ObjectKey,
+    to: &'a ServicePort,
+    pub(crate) arrival: Instant,
     seen: [Revision; 3],
     /// Set by the first wait, after which the connection counts as held.
-    deadline: Option<Instant>,
+    place: Option<Place<'a>>,
     /// Whether the Service selects an annotated Deployment.
     pub(crate) is_scaled: bool,
     /// Whether more pods of such a Deployment will become ready.
@@ -95,12 +107,13 @@ impl Drop for HeldCall {
 }
 
 impl<'a> Hold<'a> {
-    pub(crate) fn new(plane: &'a DataPlane, service: &'a ObjectKey) -> Self {
+    pub(crate) fn new(plane: &'a DataPlane, to: &'a ServicePort) -> Self {
         Self {
             plane,
-            service,
+            to,
+            arrival: Instant::now(),
             seen: [Revision(0); 3],
-            deadline: None,
+            place: None,
             is_scaled: false,
             expects_pods: false,
         }
@@ -111,7 +124,7 @@ impl<'a> Hold<'a> {
     pub(crate) fn demand(&mut self) -> View {
         let view = self.plane.view();
         self.seen = last_changes(&view);
-        let deployments = behind(self.plane, self.service);
+        let deployments = behind(self.plane, &self.to.service);
         self.is_scaled = !deployments.is_empty();
         self.expects_pods = deployments.iter().any(|scaled| scaled.expects_pods);
         for stopped in deployments.iter().filter(|scaled| scaled.replicas == 0) {
@@ -120,49 +133,88 @@ impl<'a> Hold<'a> {
         view
     }
 
-    /// Waits for a change after the last demand. Fails when too many connections wait, or this one
-    /// has waited too long.
+    /// Waits for a change after the last demand, and for this connection's turn. Fails when too
+    /// many connections wait, this one has waited too long, or its client has closed.
     pub(crate) async fn wait(&mut self) -> Result<(), OpenError> {
-        let deadline = match self.deadline {
-            Some(deadline) => deadline,
-            None => self.enter()?,
-        };
-        let mut views = self.plane.views.clone();
-        let changed = views.wait_for(|view| last_changes(view) != self.seen);
-        match tokio::time::timeout_at(deadline, changed).await {
-            // Check the deadline here too, or a steady stream of changes could hold the connection
-            // forever.
-            Ok(Ok(_)) if Instant::now() < deadline => Ok(()),
-            Ok(Err(_)) => Err(OpenError::other("the cluster has stopped")),
-            _ => Err(self.refused(&format!("no pod became ready within {HOLD_MAX:?}"))),
-        }
+        self.wait_at_most(HOLD_MAX).await
     }
 
     /// Like [`Self::wait`], but also returns when it is time for another attempt.
     pub(crate) async fn wait_to_retry(&mut self) -> Result<(), OpenError> {
-        let waited = tokio::time::timeout(RETRY_INTERVAL, self.wait()).await;
-        waited.unwrap_or(Ok(()))
+        self.wait_at_most(RETRY_INTERVAL).await
     }
 
-    fn enter(&mut self) -> Result<Instant, OpenError> {
-        if !self.plane.scaler.try_hold(self.service) {
+    async fn wait_at_most(&mut self, time: Duration) -> Result<(), OpenError> {
+        // A connection whose turn has just come tries at once, since the one before it has left.
+        if self.enter()?.is_first() {
+            let until = self.deadline().min(Instant::now() + time);
+            let mut views = self.plane.views.clone();
+            let changed = views.wait_for(|view| last_changes(view) != self.seen);
+            if matches!(tokio::time::timeout_at(until, changed).await, Ok(Err(_))) {
+                return Err(OpenError::other("the cluster has stopped"));
+            }
+        }
+        self.wait_for_turn().await
+    }
+
+    /// Holds the connection, and returns whether none that has arrived earlier is still held.
+    pub(crate) fn has_turn(&mut self) -> Result<bool, OpenError> {
+        Ok(self.enter()?.is_first())
+    }
+
+    async fn wait_for_turn(&mut self) -> Result<(), OpenError> {
+        loop {
+            self.check_client()?;
+            let deadline = self.deadline();
+            if Instant::now() >= deadline {
+                return Err(self.refused(&format!("no pod became ready within {HOLD_MAX:?}")));
+            }
+            let place = self.enter()?;
+            if place.is_first() {
+                return Ok(());
+            }
+            let until = deadline.min(Instant::now() + CLIENT_CHECK_INTERVAL);
+            let _ = tokio::time::timeout_at(until, place.moved_up()).await;
+        }
+    }
+
+    /// Fails if the connection was held, and its client has closed.
+    ///
+    /// A client that has only closed its sending side looks the same. It is reset too, because
+    /// nothing shows that it still waits for an answer.
+    pub(crate) fn check_client(&self) -> Result<(), OpenError> {
+        let is_held = self.place.is_some() || self.arrival.elapsed() >= SLOW_OPEN;
+        if is_held && self.to.socket.has_closed() {
+            return Err(self.refused("the client has closed while it waited for a pod"));
+        }
+        Ok(())
+    }
+
+    fn deadline(&self) -> Instant {
+        self.arrival + HOLD_MAX
+    }
+
+    fn enter(&mut self) -> Result<&Place<'a>, OpenError> {
+        let scaler = &self.plane.scaler;
+        if self.place.is_none() && !scaler.try_hold(&self.to.service) {
             return Err(self.refused("too many connections wait for a pod"));
         }
-        Ok(*self.deadline.insert(Instant::now() + HOLD_MAX))
+        let join = || scaler.lines.join(self.to, self.arrival);
+        Ok(self.place.get_or_insert_with(join))
     }
 
     fn refused(&self, reason: &str) -> OpenError {
         OpenError::refused(format!(
             "service {:?}: connect: connection refused: {reason}",
-            self.service.name
+            self.to.service.name
         ))
     }
 }
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        if self.deadline.is_some() {
-            self.plane.scaler.release(self.service);
+        if self.place.is_some() {
+            self.plane.scaler.release(&self.to.service);
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::DataPlane;
 use crate::accept::Connection;
 use crate::buffers::owner_of;
 use crate::dialer::{self, Protocol, ServicePort, Via};
+use crate::services::SocketWatch;
 
 /// The maximum number of concurrent connections per port. Each holds a socket and a buffer for each
 /// direction.
@@ -39,6 +40,7 @@ pub(super) fn target(
         peer: client.to_string(),
         via,
         from: dialer::end_at(plane, &view, client),
+        socket: SocketWatch::default(),
     }
 }
 
@@ -87,10 +89,12 @@ pub(super) async fn accept(
 }
 
 /// Connects a client to an endpoint until both directions have closed.
-pub(crate) async fn join(plane: &Arc<DataPlane>, client: Connection, to: ServicePort) {
+pub(crate) async fn join(plane: &Arc<DataPlane>, client: Connection, mut to: ServicePort) {
     let _ = client.socket().set_nodelay(true);
     let service = to.service.clone();
-    match dialer::join_service(plane, to, Box::pin(Socket::new(client))).await {
+    let client = Socket::new(client);
+    to.socket = client.watch();
+    match dialer::join_service(plane, to, Box::pin(client)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%service, %error, "a connection to a service failed"),
         Err(error) => {

@@ -3,75 +3,110 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use futures_io::{AsyncRead, AsyncWrite};
+use futures_util::FutureExt as _;
+use parking_lot::Mutex;
+use tokio::io::Interest;
 use tokio::runtime::{Handle, Id};
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt as _};
 
 use crate::accept::Connection;
 
+/// `None` if moving the socket to another runtime failed.
+type Stream = Option<Compat<Connection>>;
+
 /// An accepted client socket.
 #[derive(Debug)]
 pub struct Socket {
-    /// `None` if moving the socket to another runtime failed.
-    stream: Option<Compat<Connection>>,
+    stream: Arc<Mutex<Stream>>,
     home: Id,
+}
+
+/// Tells whether the client of a [`Socket`] has closed, without reading its bytes.
+///
+/// The default stands for a client without a socket. Such a client can send nothing before it is
+/// connected, and its attempt ends when it gives up.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SocketWatch(Weak<Mutex<Stream>>);
+
+impl SocketWatch {
+    pub(crate) fn has_closed(&self) -> bool {
+        let Some(stream) = self.0.upgrade() else {
+            return false;
+        };
+        let stream = stream.lock();
+        stream.as_ref().is_none_or(|stream| {
+            let readiness = stream.get_ref().socket().ready(Interest::READABLE);
+            let known = readiness.now_or_never();
+            known.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
+        })
+    }
 }
 
 impl Socket {
     /// Wraps an accepted connection. Call it on the async runtime that accepted it.
     pub fn new(stream: Connection) -> Self {
         Self {
-            stream: Some(stream.compat()),
+            stream: Arc::new(Mutex::new(Some(stream.compat()))),
             home: Handle::current().id(),
         }
     }
 
-    fn stream(&mut self) -> io::Result<Pin<&mut Compat<Connection>>> {
-        self.stream
-            .as_mut()
-            .map(Pin::new)
-            .ok_or_else(|| io::ErrorKind::NotConnected.into())
+    pub(crate) fn watch(&self) -> SocketWatch {
+        SocketWatch(Arc::downgrade(&self.stream))
     }
 
-    /// Returns the stream, after moving it to the current runtime if necessary.
-    fn registered_stream(&mut self) -> io::Result<Pin<&mut Compat<Connection>>> {
-        let here = Handle::current().id();
-        if self.home != here
-            && let Some(stream) = self.stream.take()
-        {
-            self.stream = Some(stream.into_inner().register_here()?.compat());
-            self.home = here;
+    /// Makes closing the socket send a reset instead of a clean end of stream.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn reset_on_close(&self) {
+        if let Some(stream) = &*self.stream.lock() {
+            let socket = socket2::SockRef::from(stream.get_ref().socket());
+            let _ = socket.set_linger(Some(std::time::Duration::ZERO));
         }
-        self.stream()
     }
+}
+
+fn pinned(stream: &mut Stream) -> io::Result<Pin<&mut Compat<Connection>>> {
+    let stream = stream.as_mut().map(Pin::new);
+    stream.ok_or_else(|| io::ErrorKind::NotConnected.into())
 }
 
 impl AsyncRead for Socket {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        self.registered_stream()?.poll_read(cx, bytes)
+        let Self { stream, home } = self.get_mut();
+        let mut stream = stream.lock();
+        let here = Handle::current().id();
+        if *home != here
+            && let Some(elsewhere) = stream.take()
+        {
+            *stream = Some(elsewhere.into_inner().register_here()?.compat());
+            *home = here;
+        }
+        pinned(&mut stream)?.poll_read(cx, bytes)
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.stream()?.poll_write(cx, bytes)
+        pinned(&mut self.stream.lock())?.poll_write(cx, bytes)
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream()?.poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        pinned(&mut self.stream.lock())?.poll_flush(cx)
     }
 
-    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream()?.poll_close(cx)
+    fn poll_close(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        pinned(&mut self.stream.lock())?.poll_close(cx)
     }
 }

@@ -233,6 +233,7 @@ pub(crate) async fn serve(
     library: &Library,
 ) -> Exit {
     let platform = &container.environment.platform;
+    platform.report_state(library.admission.reuse != InstanceReuse::Shared);
     let accepting = CloseOnDrop(&library.admission.pool);
     let serving = async {
         // Boxed, so that an idle library does not reserve space for this future.

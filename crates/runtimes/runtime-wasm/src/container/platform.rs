@@ -61,6 +61,8 @@ pub(crate) struct Platform {
     /// The last readiness report and its time. A guest counts as ready before its first report.
     readiness: Mutex<(bool, Option<Instant>)>,
     unready: parking_lot::Mutex<Unready>,
+    /// Whether the agent has been told that a guest has created a file.
+    has_created_file: AtomicBool,
     /// The ports that the container's spec declares.
     ports: Vec<u16>,
     /// Whether the agent has been told that the container is listening.
@@ -104,6 +106,7 @@ impl Platform {
             termination: termination.unwrap_or_else(|| watch::Sender::new(TerminationRequest::No)),
             readiness: Mutex::new((true, None)),
             unready: parking_lot::Mutex::default(),
+            has_created_file: AtomicBool::new(false),
             ports: spec.ports.clone(),
             listens: AtomicBool::new(false),
             listeners: parking_lot::Mutex::default(),
@@ -178,6 +181,20 @@ impl Platform {
             self.host.event(RuntimeEvent::Listening {
                 id: self.container.clone(),
             });
+        }
+    }
+
+    /// Tells the agent whether the container is [stateless](RuntimeEvent::StateReported).
+    pub(crate) fn report_state(&self, is_stateless: bool) {
+        let id = self.container.clone();
+        self.host
+            .event(RuntimeEvent::StateReported { id, is_stateless });
+    }
+
+    /// Tells the agent, once, that a guest has created a file, which a later request may need.
+    pub(crate) fn report_created_file(&self) {
+        if !self.has_created_file.swap(true, Ordering::Relaxed) {
+            self.report_state(false);
         }
     }
 

@@ -147,6 +147,11 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
     } else {
         container.ports.clone()
     };
+    // A trigger subscribes to messages, so a second pod would handle each of them again.
+    let mut triggers = container.application.iter().flat_map(|it| &it.triggers);
+    let is_stateless =
+        service.admission.reuse != InstanceReuse::Shared && triggers.all(Vec::is_empty);
+    container.environment.platform.report_state(is_stateless);
     let pod = &container.id().pod;
     match shared.network.serve(&*shared.host, pod, &ports, &service) {
         Ok(outside) => {

@@ -556,6 +556,7 @@ impl Call {
         }
         let path = path_at(guest, &dir, path)?;
         let opened = request.open(&path, &guest.wasi_env.mounts)?;
+        guest.network.platform.report_created_file();
         self.meter = opened.meter;
         let mode = if request.reads {
             OpenMode::READ | OpenMode::WRITE

@@ -8,6 +8,7 @@ use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{attribute, claim_attribute, claims_of};
 use coracle_api::typed::{Node, Pod};
 use coracle_api::well_known::HOSTNAME_LABEL;
+use coracle_api::workload::end::TAINT_EVICTION;
 use coracle_api::workload::pod::is_declared;
 use coracle_api::workload::taint::UNREACHABLE;
 use coracle_api::{Object, ObjectKey};
@@ -15,8 +16,6 @@ use coracle_store::{Change, View};
 use serde_json::Value;
 
 use super::{Broken, Checked};
-
-const REASON: &str = "DeletionByTaintManager";
 
 #[derive(Debug, Default)]
 pub(super) struct Evictions {
@@ -35,6 +34,8 @@ impl Evictions {
                 self.follow_nodes(view, new.key());
             } else if new.key().resource == PODS
                 && is_evicted(new)
+                // A pod that was deleted before gets the same mark when it is given up.
+                && !new.is_terminating()
                 && !change.old.as_deref().is_some_and(is_evicted)
                 && let Some(harm) = self.harm(view, new)
             {
@@ -97,7 +98,7 @@ impl Evictions {
 }
 
 fn is_evicted(pod: &Object) -> bool {
-    str::from_utf8(pod.body()).is_ok_and(|body| body.contains(REASON))
+    str::from_utf8(pod.body()).is_ok_and(|body| body.contains(TAINT_EVICTION))
 }
 
 /// Whether the pod runs with a claim that exists only on its node.

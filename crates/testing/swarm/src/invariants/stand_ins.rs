@@ -1,11 +1,13 @@
 //! No pod with data ever has two instances because of a suspicion, and neither has one whose
-//! workload forbids that.
+//! workload forbids that, or a single replica that may keep state of its own.
 //!
 //! A set creates a pod beyond its replicas only for one that is marked, which `replica_limits`
 //! checks. This checks which pods are marked, without asking the rule that chose them.
 
 use coracle_api::resources::PODS;
+use coracle_api::typed::Pod;
 use coracle_api::well_known::MOVING_ANNOTATION;
+use coracle_api::workload::pod::STATELESS;
 use coracle_api::{Fields, Object};
 use coracle_store::{Change, View};
 
@@ -49,6 +51,16 @@ fn harm(view: &View, pod: &Object) -> Option<&'static str> {
     };
     let set = view.by_uid(&set.uid)?;
     let deployment = view.by_uid(&set.metadata().controller()?.uid)?.value(None);
-    (deployment["spec"]["strategy"]["type"] == "Recreate")
-        .then_some("its workload allows no second pod")
+    if deployment["spec"]["strategy"]["type"] == "Recreate" {
+        return Some("its workload allows no second pod");
+    }
+    // A Deployment that has been scaled may have had more replicas when the pod was chosen.
+    let was_always_single =
+        deployment["spec"]["replicas"] == 1 && deployment["metadata"]["generation"] == 1;
+    let is_stateless = Pod(&value)
+        .status()
+        .conditions()
+        .of_type(STATELESS)
+        .is_true();
+    (was_always_single && !is_stateless).then_some("it may keep state of its own")
 }

@@ -1,13 +1,16 @@
 //! Deletes the pods of a lost writer, so that their controllers replace them on another node.
 //!
-//! This does not wait for the node lifecycle controller, because the volume fences the old pods if
-//! they are still running. A wrong decision therefore costs a restart, and never data.
+//! The volume fences the old pods if they are still running, so a wrong decision costs no synced
+//! write. But it does cost whatever a pod had not saved yet, so a writer that is merely silent gets
+//! its pods' [patience].
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::cluster::settings::NODE_SUSPICION;
 use coracle_api::json::items;
 use coracle_api::resources::PODS;
+use coracle_api::workload::end::VOLUME_FAILOVER;
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Instant;
 use coracle_store::View;
@@ -15,12 +18,11 @@ use coracle_volume::placement::{CopyState, PlacedCopy, Placement};
 
 use super::{Situation, node_of, uses};
 use crate::cleanup::pod_garbage_collector::{fail_and_force, force};
-use crate::mobility::{Occasion, Stay, forecast_without, staying_pods};
+use crate::mobility::{Occasion, Stay, forecast_without, patience, staying_pods};
 use crate::object::{delete, warning};
-use crate::pod::VOLUME_FAILOVER;
 use crate::{Action, Context, Outcome};
 
-/// How long the writer must stay lost before its pods are deleted. The delay keeps a report that is
+/// How long a copy must stay broken before its pods are deleted. The delay keeps a report that is
 /// withdrawn a moment later from causing a failover.
 const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 /// How long the writer has to come back after a majority of the copies has, or after the leader's
@@ -31,8 +33,10 @@ pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The timers that delay a volume's failover, in case its writer comes back.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
-    /// Since when the pods' node has been lost.
+pub(super) struct Timers {
+    /// Since when the pods' node has been suspect or lost.
+    troubled_since: Option<Instant>,
+    /// Since when it has been lost.
     lost_since: Option<Instant>,
     /// Whether the volume had no majority at the last reconcile.
     lacked_majority: bool,
@@ -40,7 +44,7 @@ pub(super) struct Patience {
     not_before: Instant,
 }
 
-impl Patience {
+impl Timers {
     /// Notes that nodes began to come back at `at`, and gives the writer [`RETURN_GRACE`] to
     /// follow.
     pub(super) fn nodes_return(&mut self, at: Instant) {
@@ -48,11 +52,44 @@ impl Patience {
     }
 }
 
+/// Why the pods of a claim cannot go on where they are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    /// The copy is healthy, and its node is only giving it up. The node can still stop its pods
+    /// gracefully.
+    Released,
+    /// The node has said that it stops, so this is no false alarm.
+    Stopping,
+    /// The copy has failed, or is not the writer. Its pods could save nothing by waiting.
+    Broken,
+    /// The writer does not respond. Its pods may be running, and go on if it returns.
+    Silence,
+}
+
+impl Loss {
+    fn of(situation: &Situation<'_>, host: &str) -> Self {
+        let placement = situation.placement;
+        let observed = &situation.observed;
+        let Some(copy) = copy_of(placement, host) else {
+            return Self::Broken;
+        };
+        if placement.is_healthy(copy, observed) {
+            return Self::Released;
+        }
+        match observed.report_of(copy).map(|report| report.state) {
+            Some(CopyState::Stopping) => Self::Stopping,
+            Some(CopyState::Stalled | CopyState::Lost) => Self::Broken,
+            _ if placement.writer != Some(copy.id) => Self::Broken,
+            _ => Self::Silence,
+        }
+    }
+}
+
 /// Deletes the pods that use the volume if their node is lost and all of them can run elsewhere.
 pub(super) fn replace_pods(
     context: Context<'_>,
     situation: &Situation<'_>,
-    patience: &mut Patience,
+    timers: &mut Timers,
 ) -> Outcome {
     let Situation {
         placement,
@@ -63,43 +100,49 @@ pub(super) fn replace_pods(
     let lacks_majority = placement.epoch > 0 && !placement.availability(observed).is_available();
     // The volume has just regained its majority, so machines are coming back, and the writer's may
     // be among them.
-    if std::mem::replace(&mut patience.lacked_majority, lacks_majority) && !lacks_majority {
-        patience.nodes_return(now);
+    if std::mem::replace(&mut timers.lacked_majority, lacks_majority) && !lacks_majority {
+        timers.nodes_return(now);
     }
     let Some(host) = situation.host().filter(|host| is_lost(situation, host)) else {
-        patience.lost_since = None;
+        let node = situation.host().and_then(|host| observed.nodes.get(host));
+        let is_suspect = node.is_some_and(|node| node.suspect);
+        timers.troubled_since = is_suspect.then(|| timers.troubled_since.unwrap_or(now));
+        timers.lost_since = None;
         return Outcome::default();
     };
-    let lost_since = *patience.lost_since.get_or_insert(now);
-    let copy = copy_of(placement, host);
-    let report = copy.and_then(|copy| observed.report_of(copy));
-    let is_stopping = report.is_some_and(|report| report.state == CopyState::Stopping);
-    // If the copy is healthy, the node is only giving it up. The node can then still stop its pods
-    // gracefully, so they get an ordinary deletion.
-    let is_running = copy.is_some_and(|copy| placement.is_healthy(copy, observed));
-    // The delay guards against a false alarm, which a deliberate stop cannot be.
-    let delay = if is_running || is_stopping {
-        Duration::ZERO
-    } else {
-        FAILOVER_DELAY
-    };
-    let due = patience.not_before.max(lost_since + delay);
-    if now < due {
-        return Outcome {
-            requeue_after: Some(due.saturating_since(now)),
-            ..Outcome::default()
-        };
-    }
-
+    let troubled_since = *timers.troubled_since.get_or_insert(now);
+    let lost_since = *timers.lost_since.get_or_insert(now);
     let pods: Vec<&Arc<Object>> = situation
         .pods
         .iter()
         .copied()
         .filter(|pod| node_of(pod) == host)
         .collect();
+    let loss = Loss::of(situation, host);
+    let due = match loss {
+        Loss::Released | Loss::Stopping => lost_since,
+        Loss::Broken => lost_since + FAILOVER_DELAY,
+        Loss::Silence => {
+            // A pod that waits without a limit blocks the failover below, with an Event.
+            let default = context.view.settings().patience();
+            let patiences = pods.iter().map(|pod| patience(context.view, pod));
+            let longest = patiences.map(|time| time.unwrap_or(default)).max();
+            // The silence began before anybody noticed it.
+            troubled_since + longest.unwrap_or(default).saturating_sub(NODE_SUSPICION)
+        }
+    };
+    let due = due.max(timers.not_before);
+    if now < due {
+        return Outcome {
+            // The user may shorten the patience in the meantime.
+            requeue_after: Some(due.saturating_since(now).min(RECHECK_INTERVAL)),
+            ..Outcome::default()
+        };
+    }
+
     let claim = &situation.subject.key().name;
     let cause = format!("Node {host} can no longer write to claim {claim}");
-    if let Some((pod, reason)) = first_staying(context.view, host, &pods) {
+    if let Some((pod, reason)) = first_staying(context.view, host, &pods, loss) {
         let name = &pod.key().name;
         let message = format!("{cause}, but pod {name} is not deleted. {reason}");
         return Outcome {
@@ -113,7 +156,7 @@ pub(super) fn replace_pods(
     }
     let mut actions: Vec<Action> = Vec::new();
     for pod in pods {
-        if is_running {
+        if loss == Loss::Released {
             actions.extend((!pod.is_terminating()).then(|| delete(pod, None)));
         } else if let Some(entry) = context.pods.pod(pod.key()) {
             actions.extend(fail_and_force(context, entry, VOLUME_FAILOVER, &cause));
@@ -182,6 +225,7 @@ fn first_staying<'a>(
     view: &View,
     host: &str,
     pods: &[&'a Arc<Object>],
+    loss: Loss,
 ) -> Option<(&'a Object, Stay)> {
     let active = pods.iter().copied().filter(|pod| !pod.is_terminating());
     let active: Vec<&Object> = active.map(AsRef::as_ref).collect();
@@ -189,7 +233,13 @@ fn first_staying<'a>(
         return None;
     }
     let mut forecast = forecast_without(view, host);
-    let mut staying = staying_pods(view, &mut forecast, &active, Occasion::Loss);
+    // A pod's toleration is about silence. It is no reason to stay with a copy that cannot write.
+    let occasion = if loss == Loss::Silence {
+        Occasion::Loss
+    } else {
+        Occasion::Stop
+    };
+    let mut staying = staying_pods(view, &mut forecast, &active, occasion);
     let reasons = active
         .into_iter()
         .filter_map(|pod| Some((pod, staying.remove(pod.key())?)));

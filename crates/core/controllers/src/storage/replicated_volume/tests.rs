@@ -337,6 +337,6 @@ fn a_new_leader_deletes_a_pod_that_an_interrupted_failover_has_marked_as_failed(
         let h = with_replica(&format!("phase=Failed status.conditions=[{condition}]"));
         h.world.view().count(&PODS, None)
     };
-    assert_eq!(pods_left(crate::pod::VOLUME_FAILOVER), 0);
+    assert_eq!(pods_left(coracle_api::workload::end::VOLUME_FAILOVER), 0);
     assert_eq!(pods_left("TerminationByKubelet"), 1);
 }

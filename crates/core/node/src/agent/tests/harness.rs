@@ -96,6 +96,8 @@ pub(super) struct Harness {
     delayed: Option<VecDeque<Input>>,
     /// The number of tokens issued.
     tokens: usize,
+    /// How far the clock of their issuer is behind the node's.
+    pub(super) issuer_lag: Duration,
     token_error: Option<&'static str>,
     /// Each pod's usage by name. One number stands for its memory, disk and processes.
     pub(super) used: BTreeMap<&'static str, u64>,
@@ -193,6 +195,7 @@ impl Harness {
             node_status_response: None,
             delayed: None,
             tokens: 0,
+            issuer_lag: Duration::ZERO,
             token_error: None,
             used: BTreeMap::new(),
             claim_bytes: BTreeMap::new(),
@@ -689,7 +692,7 @@ impl Harness {
                     let names: Vec<_> = outdated.iter().map(ToString::to_string).collect();
                     self.restored.push(names.join(" "));
                 }
-                Output::RouteChanged { .. } => {}
+                Output::RouteChanged { .. } | Output::ReadinessChanged { .. } => {}
             }
         }
     }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::dialer::names::{Name, look_up};
 use crate::dialer::{Balancer, End};
+use crate::services::SocketWatch;
 
 /// The view of a store with these services and slices, all in namespace `shop`.
 fn view(services: &[Value], slices: &[Value]) -> View {
@@ -109,6 +110,7 @@ fn to(service: &str, port: u16) -> ServicePort {
         peer,
         via,
         from: End::Node,
+        socket: SocketWatch::default(),
     }
 }
 

@@ -280,7 +280,9 @@ async fn open(
         .path(arguments.fd, read_text(memory, arguments.path)?)?;
     let _pending = guest.wasi_env.mounts.begin_open();
     let (fd, meter) = if arguments.request().changes_usage() {
-        create_and_open(guest, memory, arguments, &path).await?
+        let created = create_and_open(guest, memory, arguments, &path).await?;
+        guest.network.platform.report_created_file();
+        created
     } else {
         open_existing(guest, memory, arguments, &path).await?
     };

@@ -119,7 +119,9 @@ impl Harness {
             self.tokens,
             pod.as_str().unwrap()
         );
-        Response::json(201, json!({"status": {"token": token}}).to_string())
+        let metadata = json!({"creationTimestamp": (self.now.wall - self.issuer_lag).rfc3339()});
+        let response = json!({"metadata": metadata, "status": {"token": token}});
+        Response::json(201, response.to_string())
     }
 }
 
