@@ -4,13 +4,15 @@ use std::path::Path;
 
 use super::*;
 
+fn machine_in(directory: &Path, name: &str) -> coracle::ClusterBuilder {
+    host()
+        .name(name)
+        .data_dir(directory.join(name))
+        .listen("127.0.0.1:0".parse().unwrap())
+}
+
 async fn two_hosts(directory: &Path) -> [Cluster; 2] {
-    let machine = |name: &str| {
-        host()
-            .name(name)
-            .data_dir(directory.join(name))
-            .listen("127.0.0.1:0".parse().unwrap())
-    };
+    let machine = |name| machine_in(directory, name);
     let first = machine("first").start().await.unwrap();
     let address = first.address().unwrap().to_string();
     let token = first.join_token(TIMEOUT).await.unwrap();
@@ -70,6 +72,38 @@ async fn two_hosts_share_a_plugin_and_agree_after_concurrent_updates() {
     let price = quote(&of_second, 1).await.unwrap();
     assert!([2, 3].contains(&price));
     assert_settled(&first, &of_first, price).await;
+    second.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn a_host_without_a_majority_finds_and_calls_its_own_plugins_also_after_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let [first, second] = two_hosts(directory.path()).await;
+    pricing(&second, priced(3)).deploy().await.unwrap();
+    assert_eq!(of_pods(&first, "/spec/nodeName").await, ["second"]);
+    let addresses = [&first, &second].map(|host| host.address().unwrap());
+    let check = async |host: &Cluster| {
+        let found = host.find_plugin("acme/pricing").await.unwrap();
+        assert_eq!(quote(&found, 1).await.unwrap(), 3);
+        let unknown = host.find_plugin::<Pricing>("acme/other").await;
+        assert_eq!(unknown.unwrap_err().kind(), PluginErrorKind::Cluster);
+    };
+    first.shutdown().await.unwrap();
+    check(&second).await;
+
+    second.shutdown().await.unwrap();
+    let second = machine_in(directory.path(), "second").listen(addresses[1]);
+    let second = second.start().await.unwrap();
+    check(&second).await;
+
+    let first = machine_in(directory.path(), "first").listen(addresses[0]);
+    let first = first.start().await.unwrap();
+    let has_majority = async || second.plugins().await.ok();
+    eventually("the majority is back", TIMEOUT, has_majority).await;
+    let updated = pricing(&second, priced(4)).deploy().await.unwrap();
+    assert_eq!(quote(&updated, 1).await.unwrap(), 4);
     second.shutdown().await.unwrap();
     first.shutdown().await.unwrap();
 }

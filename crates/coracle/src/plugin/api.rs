@@ -44,6 +44,12 @@ impl Api {
         on_any_executor(current_view(&self.connector)).await
     }
 
+    /// Returns the state by which the member routes calls, unless it has stopped or is a worker.
+    pub(super) fn last_known_view(&self) -> Option<View> {
+        let replica = &self.connector.server().replica;
+        (!replica.shutdown.is_cancelled() && !replica.is_worker).then(|| replica.local_view())
+    }
+
     /// Replaces an object if it has a `resourceVersion`, and creates it otherwise. Returns the
     /// stored object.
     pub(super) async fn write(&self, key: &ObjectKey, object: Value) -> Result<Value, Status> {

@@ -88,8 +88,16 @@ impl Lifecycle {
 
     pub(super) fn check_exists(&self) -> Pending<'_, ()> {
         Box::pin(async move {
-            let view = self.api.current_view().await?;
-            self.objects(&view).map(drop)
+            match self.api.current_view().await {
+                Ok(view) => self.objects(&view).map(drop),
+                // Calls need no majority, so a plugin that this member knows is still of use. But
+                // the last known state cannot show that a plugin does not exist.
+                Err(error) => {
+                    let known = self.api.last_known_view();
+                    let found = known.and_then(|view| self.objects(&view).ok());
+                    found.map(drop).ok_or_else(|| error.into())
+                }
+            }
         })
     }
 

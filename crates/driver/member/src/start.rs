@@ -267,7 +267,7 @@ async fn start_members(
     if let Some(monitor) = process.directory_monitor.clone() {
         coracle_os::task::spawn(monitor.run(Arc::clone(&cluster.server().supervisor)));
     }
-    if let Err(error) = complete(&process, &cluster, listeners).await {
+    if let Err(error) = complete_when_usable(&process, &cluster, listeners).await {
         cluster.shutdown().await;
         return Err(error);
     }
@@ -313,23 +313,58 @@ fn begin(
 }
 
 /// Waits for the bootstrap, and starts all other parts of the members.
-async fn complete(
-    process: &Process,
-    cluster: &MemberSet,
-    mut listeners: Listeners,
+///
+/// A member that cannot reach a majority starts its node from its stored state while it waits. When
+/// its time is over, it goes on waiting in the background, so that its host can use that node.
+async fn complete_when_usable(
+    process: &Arc<Process>,
+    cluster: &Arc<MemberSet>,
+    listeners: Listeners,
 ) -> Result<(), Error> {
     let mut bootstrapped = std::pin::pin!(
         cluster.until_bootstrapped(process.settings.start_timeout.unwrap_or(START_WAIT))
     );
-    // A member that cannot reach a majority starts its node from its stored state while it waits.
     tokio::select! {
         biased;
         outcome = &mut bootstrapped => outcome?,
         Some(id) = isolated_member(process, cluster) => {
             cluster.start_node(id).await?;
-            bootstrapped.await?;
+            match bootstrapped.await {
+                Err(error) if error.kind() == ErrorKind::Timeout => {
+                    complete_later(Arc::clone(process), cluster, listeners);
+                    return Ok(());
+                }
+                outcome => outcome?,
+            }
         }
     }
+    complete(process, cluster, listeners).await
+}
+
+/// Completes the start once a majority is back. The wait does not keep the members alive.
+fn complete_later(process: Arc<Process>, cluster: &Arc<MemberSet>, listeners: Listeners) {
+    tracing::warn!("no majority of the members is reachable; only this member's own pods serve");
+    let mut views = cluster.server().replica.views.clone();
+    let cluster = Arc::downgrade(cluster);
+    coracle_os::task::spawn(async move {
+        let is_usable = views.wait_for(is_bootstrapped).await.is_ok();
+        let Some(cluster) = cluster.upgrade().filter(|_| is_usable) else {
+            return;
+        };
+        let completing = complete(&process, &cluster, listeners);
+        if let Some(Err(error)) = process.stopping.run_until_cancelled(completing).await {
+            tracing::error!(%error, "the member cannot complete its start");
+            cluster.shutdown().await;
+        }
+    });
+}
+
+/// Starts the parts of the members that need a usable cluster.
+async fn complete(
+    process: &Process,
+    cluster: &MemberSet,
+    mut listeners: Listeners,
+) -> Result<(), Error> {
     let is_worker = process.worker().is_some();
     if !is_worker {
         cluster.list_members().await?;
