@@ -301,19 +301,35 @@ impl RequestHandler {
     }
 }
 
-/// Whether a request is a read by a person: one from kubectl or the CLI, or a request for a pod's
-/// log. Only these may get stale state. A person sees the warning, but a controller would act on
-/// the state.
+/// Whether a request reads something that is meant for a person, such as a table or a log. Only
+/// that may be stale. A person sees the warning, but a script or a controller would act on the state.
 fn is_interactive_read(request: &Request) -> bool {
     let agent = request.user_agent.as_deref().unwrap_or_default();
-    let by_hand = agent.starts_with("kubectl") || agent.starts_with("coracle/");
-    let in_namespace = request
-        .path
-        .strip_prefix("/api/v1/namespaces/")
-        .and_then(|path| path.split_once('/'));
-    let in_pod = in_namespace.and_then(|(_, path)| path.strip_prefix("pods/")?.split_once('/'));
-    matches!(request.method, Method::Get | Method::Head)
-        && (by_hand || matches!(in_pod, Some((_, "log"))))
+    let segments: Vec<&str> = request.path.split('/').skip(1).collect();
+    let is_log = matches!(
+        segments[..],
+        ["api", "v1", "namespaces", _, "pods", _, "log"]
+    );
+    let is_discovery = matches!(
+        segments[..],
+        ["api" | "apis"] | ["api" | "apis", _] | ["apis", _, _] | ["openapi", ..]
+    );
+    let is_table = request
+        .accept
+        .as_ref()
+        .is_some_and(|it| it.contains("as=Table"));
+    // These commands print text, but read plain objects for it.
+    let prints_text = request.headers.iter().any(|(name, value)| {
+        name == "kubectl-command"
+            && matches!(
+                value.as_str(),
+                "kubectl logs" | "kubectl describe" | "kubectl events"
+            )
+    });
+    let is_for_person = is_log
+        || agent.starts_with("coracle/")
+        || (agent.starts_with("kubectl") && (is_table || prints_text || is_discovery));
+    matches!(request.method, Method::Get | Method::Head) && is_for_person
 }
 
 #[cfg(test)]

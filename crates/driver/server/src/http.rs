@@ -65,11 +65,12 @@ pub use upload::upload_slots;
 pub use watch::pacer::WatchPacer;
 
 /// The headers that the API server may read, in addition to those with a field of their own.
-const PASSED_HEADERS: [&str; 4] = [
+const PASSED_HEADERS: [&str; 5] = [
     "if-none-match",
     "impersonate-user",
     "impersonate-group",
     "impersonate-uid",
+    "kubectl-command",
 ];
 
 /// The user of an in-process client, which needs no header.

@@ -120,6 +120,17 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
                 Err(ran)
             }
         });
+        for script in [
+            "get configmap known -o name",
+            "wait --for=condition=Ready node/host-0",
+        ] {
+            let words = format!("kubectl {script} --request-timeout=5s");
+            let ran = run(machines, &words.split(' ').collect::<Vec<_>>());
+            assert!(ran.fails().contains("host-0, host-1 do not answer"));
+        }
+        for person in ["describe", "logs"] {
+            run(machines, &["kubectl", person, "pod/here"]).ok();
+        }
         let refused = run(machines, &change);
         assert!(
             refused.fails().contains("host-0, host-1 do not answer"),

@@ -234,18 +234,22 @@ fn a_write_that_may_take_effect_is_not_offered_a_retry() {
     }
 }
 
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+
 #[test]
 fn a_member_without_a_majority_submits_nothing_and_serves_only_interactive_reads() {
     let member = Member(Readiness::Current, Some(loss()));
     assert_eq!(response(start(&member, create()).1).status, 503);
-    for (agent, code) in [
-        ("kubectl/v1.36.0", 200),
-        ("controller-manager/v1.36.0", 503),
+    for (agent, accept, code) in [
+        ("kubectl/v1.36.0", TABLE, 200),
+        ("kubectl/v1.36.0", "application/json", 503),
+        ("controller-manager/v1.36.0", TABLE, 503),
     ] {
         let (mut handler, _) = start(
             &member,
             Request {
                 user_agent: Some(agent.into()),
+                accept: Some(accept.into()),
                 ..get(NAMESPACES)
             },
         );
@@ -268,11 +272,15 @@ fn an_interactive_client_may_read_stale_state_and_a_controller_may_not() {
         })
     };
     let pods = "/api/v1/namespaces/default/pods";
-    assert!(asked(
-        Method::Get,
-        pods,
-        "kubectl/v1.36.0 (linux/amd64) kubernetes/0000000"
-    ));
+    let kubectl = |command: &str, path: &str| {
+        is_interactive_read(&Request {
+            user_agent: Some("kubectl/v1.36.0 (linux/amd64) kubernetes/0000000".into()),
+            headers: vec![("kubectl-command".into(), format!("kubectl {command}"))],
+            ..get(path)
+        })
+    };
+    assert!(kubectl("describe", pods) && kubectl("get", "/apis/apps/v1"));
+    assert!(!kubectl("get", pods) && !kubectl("rollout status", pods) && !kubectl("wait", pods));
     assert!(asked(Method::Get, pods, "coracle/0.1.0"));
     assert!(asked(Method::Get, &format!("{pods}/web/log"), "curl/8"));
     assert!(!asked(Method::Get, pods, "controller-manager/v1.36.0"));

@@ -110,7 +110,7 @@ pub fn unavailable(message: &str) -> Status {
 /// retried would only keep its user waiting.
 pub(super) fn refused(loss: &QuorumLoss) -> Status {
     let message = format!(
-        "{loss}; until then this member changes nothing, and shows its last state to kubectl alone"
+        "{loss}; until then this member changes nothing, and shows its last state only in tables and logs"
     );
     Status::failure(503, Some(Reason::ServiceUnavailable), message)
 }
