@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api::typed::ServiceAccountTokenProjection;
+use coracle_api::typed::{AnyObject, ServiceAccountTokenProjection};
 use coracle_api::{Method, Request, Response, UserInfo};
 use coracle_base::{Collect as _, Instant, Now, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,13 @@ const REFRESH_PERCENT: u32 = 80;
 const REFRESH_MAX: Duration = Duration::from_hours(24);
 /// The delay after a failed token request.
 const RETRY: Duration = Duration::from_secs(10);
+
+/// The longest time for which a token is kept if the clocks of its issuer and this node disagree.
+/// One of them is wrong, and the token may have expired as soon as that is corrected.
+const SKEWED_REFRESH: Duration = Duration::from_secs(30);
+/// Clocks disagree if they differ by more than this. That is less than the time that the shortest
+/// token, of ten minutes, has left at its renewal.
+const SKEW_MAX: Duration = Duration::from_mins(1);
 
 /// Identifies a pod's token by its audience and its lifetime in seconds.
 pub(crate) type TokenKey = (String, i64);
@@ -180,7 +187,15 @@ impl Tokens {
             (None, Some(text)) if !text.is_empty() => {
                 token.text = Ok(text.to_owned());
                 token.since = now.wall;
-                token.due = now.mono + refresh(*seconds);
+                let issued = AnyObject(&value).metadata().creation_timestamp();
+                let is_skewed =
+                    |issued| issued + SKEW_MAX < now.wall || now.wall + SKEW_MAX < issued;
+                token.due = now.mono
+                    + if issued.is_some_and(is_skewed) {
+                        SKEWED_REFRESH
+                    } else {
+                        refresh(*seconds)
+                    };
             }
             (failure, _) => {
                 let error = failure.map_or(TokenError::Missing, |message| TokenError::Rejected {

@@ -28,6 +28,19 @@ fn a_token_is_there_before_the_container_and_is_renewed_before_it_expires() {
 }
 
 #[test]
+fn a_token_from_an_issuer_with_another_time_is_renewed_until_the_clocks_agree() {
+    let mut h = Harness::with_tokens();
+    h.issuer_lag = secs(7200);
+    h.apply(pod_with_token(1000));
+    h.run_until_idle();
+    h.issuer_lag = secs(0);
+    h.advance(secs(30));
+    assert_eq!(h.volume("access"), ["token=token 2 of web for 1000 s"]);
+    h.advance(secs(799));
+    assert_eq!(h.volume("access"), ["token=token 2 of web for 1000 s"]);
+}
+
+#[test]
 fn a_pod_whose_token_is_rejected_waits_and_reports_why() {
     let mut h = Harness::with_tokens();
     h.token_error(Some("no such account"));
