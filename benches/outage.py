@@ -4,7 +4,7 @@
 Each machine is a network namespace with its own Docker Engine. The machine that goes away leads,
 holds the address, runs the only replica of each workload but `replicas`, and writes every claim.
 
-It needs root, dockerd, FUSE, kubectl, iptables, tc, a static busybox and Debian's PostgreSQL.
+It needs root, dockerd, FUSE, kubectl, iptables, tc, a static busybox, and Debian's PostgreSQL and Redis.
 """
 
 import argparse
@@ -24,17 +24,19 @@ import threading
 import time
 from pathlib import Path
 
+from witnesses import Witnesses
+
 ADDRESS = "10.77.0.50"
 IMAGE = "example.com/programs:1"
 DATABASE = "sqlite.default.deployment.sqlite"
 NODE_PORTS = {"guest": 30080, "container": 30081, "sqlite": 30082, "postgresql": 30083, "replicas": 30084}
 # How many seconds a request waits for its connection, and then for its response.
-PATIENCE = 30
+PATIENCE = 60
 # Longer than a failover with Kubernetes' timings.
 WAIT_MAX = 480
 # An outage has ended once every client has had this many responses in a row.
 STREAK = 30
-GAP_SECONDS = range(2, 8)
+GAP_SECONDS = range(25, 1, -1)
 # The time for background work, such as compiling, before a measurement.
 SETTLE_SECONDS = 15
 POSTGRESQL = """
@@ -288,6 +290,9 @@ class Cluster:
         root.mkdir()
         run("bash", "-e", Path(__file__).parent / "src/mounts/image.sh", root)
         run("cp", "/bin/busybox", root)
+        redis = "/usr/bin/redis-server"
+        libraries = [it for it in run("ldd", redis).split() if it.startswith("/")]
+        run("cp", "--dereference", "--parents", redis, *libraries, root)
         (root / "index.html").write_text("Hello\n")
         # PostgreSQL's official image has this signal too.
         (root / "Dockerfile").write_text("FROM scratch\nCOPY . /\nSTOPSIGNAL SIGINT\n")
@@ -311,7 +316,7 @@ class Cluster:
         self.machines[0].coracle(f"settings --address {ADDRESS}")
         return until("the address is held", self.holder)
 
-    def concentrate(self):
+    def concentrate(self, witnesses=None):
         """Gives every role to one machine, and returns it."""
         # The oldest member remains the writer of a database while that gets its copies.
         victim = self.machines[0]
@@ -327,13 +332,15 @@ class Cluster:
         for workload in self.options.workloads:
             name = f"sqlite-{self.databases}" if workload == "sqlite" else workload
             victim.coracle("apply -f -", input=manifest(workload, name))
+        if witnesses:
+            victim.coracle("apply --wait -f -", input=witnesses.manifest(IMAGE))
         with self.clients(pause=0.1):
             victim.run("kubectl uncordon", *others)
         if "replicas" in self.options.workloads:
             victim.run("kubectl delete --cascade=foreground deployment replicas")
             victim.coracle("apply --wait -f -", input=manifest("replicas", "replicas"))
         until("every claim has its copies", self.is_replicated)
-        if {"container", "postgresql"} & set(self.options.workloads):
+        if witnesses or {"container", "postgresql"} & set(self.options.workloads):
             for machine in self.machines:
                 until("the image is copied", lambda: machine.run("docker image inspect", IMAGE))
         time.sleep(SETTLE_SECONDS)
@@ -409,12 +416,15 @@ class Cluster:
         return sum(it.get("count", 1) for it in events if it["reason"] == reason)
 
     def needless(self):
-        holder = self.concentrate()
+        witnesses = Witnesses(ADDRESS, "10.77.0.254")
+        self.cleanup.enter_context(witnesses.counting_starts())
+        holder = self.concentrate(witnesses)
         pods = self.pods()
         reasons = ["TaintManagerEviction", "VolumeFailover", "NodeNotReady", "Staying", "WriterAssigned"]
         before = {reason: self.count_events(reason) for reason in reasons}
         moves = 0
         with self.clients(pause=0.1) as clients, contextlib.ExitStack() as faults:
+            faults.enter_context(witnesses.writing())
             for _ in range(self.options.loops):
                 faults.callback(end, holder.spawn("loops.log", "sh", "-c", "while :; do :; done"))
             for machine in self.machines:
@@ -426,8 +436,8 @@ class Cluster:
                 faults.callback(machine.run, "tc qdisc del dev eth0 root")
             for minute in range(self.options.minutes):
                 machine = self.machines[minute % len(self.machines)]
-                # Each machine meets each length of a gap.
-                gap = GAP_SECONDS[(minute + minute // len(GAP_SECONDS)) % len(GAP_SECONDS)]
+                # Each machine meets long gaps and short ones.
+                gap = GAP_SECONDS[minute % len(GAP_SECONDS)]
                 self.disconnect(machine)
                 time.sleep(gap)
                 machine.connect(True)
@@ -438,6 +448,8 @@ class Cluster:
             client.report("gaps", self.cuts)
         print(f"{moves} moves of the address; pods that are gone: {sorted(pods - self.pods())}")
         print("Events:", {reason: self.count_events(reason) - before[reason] for reason in reasons})
+        if not witnesses.report():
+            sys.exit("a dropout has done harm")
 
 
 def main():
