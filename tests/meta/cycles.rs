@@ -1,12 +1,12 @@
-//! Import cycles between the files of one crate. A reader must understand all files of a cycle
-//! together, so cycles stay small.
+//! Circles among the top-level modules of one crate. A reader must understand all modules of a
+//! circle together, so a crate may have only those that `cycles.txt` lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::tidy::{files, is_test, read};
 
-/// The maximum number of files in one cycle.
-const FILES_MAX: usize = 25;
+/// The circles that remain, one in a line: the crate's directory, and then the modules.
+const EXCEPTIONS: &str = "tests/meta/cycles.txt";
 
 /// The path of a module or an item from the crate's root.
 type ItemPath = Vec<String>;
@@ -89,8 +89,8 @@ fn paths_in(module: &ItemPath, source: &str) -> Vec<ItemPath> {
     paths
 }
 
-/// The modules of the largest cycle among these sources.
-fn largest_cycle(sources: &BTreeMap<ItemPath, String>) -> Vec<String> {
+/// The groups of top-level modules that use each other, directly or through others.
+fn circles(sources: &BTreeMap<ItemPath, String>) -> BTreeSet<Vec<&str>> {
     let named: BTreeMap<_, _> = sources
         .iter()
         .map(|(module, source)| (module, paths_in(module, source)))
@@ -111,18 +111,16 @@ fn largest_cycle(sources: &BTreeMap<ItemPath, String>) -> Vec<String> {
             .filter(|_| holder(path).is_empty())
             .map(holder)
     };
-    let imports = |module| {
-        named[module]
+    // The root declares or starts the whole crate, so it is not part of any circle.
+    let mut imports: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (module, paths) in &named {
+        let Some(top) = module.first() else { continue };
+        let used = paths
             .iter()
-            .map(|path| exported(path).unwrap_or_else(|| holder(path)))
-            .collect()
-    };
-    let mut imports: BTreeMap<_, BTreeSet<_>> = sources
-        .keys()
-        .map(|module| (module, imports(module)))
-        .collect();
-    // The root declares or starts the whole crate, so its imports do not count toward cycles.
-    imports.entry(holder(&ItemPath::new())).or_default().clear();
+            .filter_map(|path| exported(path).unwrap_or_else(|| holder(path)).first());
+        let own = imports.entry(top.as_str()).or_default();
+        own.extend(used.map(String::as_str));
+    }
     let reach = |start| {
         let mut seen = BTreeSet::from([start]);
         let mut open = vec![start];
@@ -131,26 +129,20 @@ fn largest_cycle(sources: &BTreeMap<ItemPath, String>) -> Vec<String> {
         }
         seen
     };
-    let reached: BTreeMap<_, _> = sources
+    let reached: BTreeMap<&str, BTreeSet<&str>> = imports
         .keys()
-        .map(|module| (module, reach(module)))
+        .map(|module| (*module, reach(*module)))
         .collect();
-    let cycle = |module| -> Vec<String> {
-        reached[module]
-            .iter()
-            .filter(|other| reached[**other].contains(module))
-            .map(|path| path.join("::"))
-            .collect()
+    let circle = |module: &&str| -> Vec<&str> {
+        let others = reached[module].iter().copied();
+        others.filter(|it| reached[it].contains(module)).collect()
     };
-    sources
-        .keys()
-        .map(cycle)
-        .max_by_key(Vec::len)
-        .unwrap_or_default()
+    let groups = reached.keys().map(circle);
+    groups.filter(|modules| modules.len() > 1).collect()
 }
 
 #[test]
-fn no_crate_has_a_large_import_cycle() {
+fn no_top_level_modules_use_each_other_in_a_new_circle() {
     let mut crates: BTreeMap<String, BTreeMap<ItemPath, String>> = BTreeMap::new();
     for path in files("rs")
         .iter()
@@ -172,20 +164,28 @@ fn no_crate_has_a_large_import_cycle() {
             .push_str(&read(path));
     }
     assert_eq!(crates.len(), crate::layout::crates().len());
-    let cycles = crates
-        .iter()
-        .map(|(name, sources)| (name, largest_cycle(sources)));
-    let large: Vec<_> = cycles
-        .filter(|(_, cycle)| cycle.len() > FILES_MAX)
+    let mut found = BTreeSet::new();
+    for (name, sources) in &crates {
+        let line = |modules: Vec<&str>| format!("{name}: {}", modules.join(" "));
+        found.extend(circles(sources).into_iter().map(line));
+    }
+    let exceptions = read(EXCEPTIONS);
+    let listed: BTreeSet<String> = exceptions
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(str::to_owned)
         .collect();
+    let new: Vec<_> = found.difference(&listed).collect();
+    let gone: Vec<_> = listed.difference(&found).collect();
     assert!(
-        large.is_empty(),
-        "move what the files share into a file below them: {large:?}"
+        new.is_empty() && gone.is_empty(),
+        "If a circle has grown, move what its modules share into one below them. If it has shrunk, \
+         update {EXCEPTIONS}.\nnot listed: {new:#?}\nno longer found: {gone:#?}"
     );
 }
 
 #[test]
-fn a_cycle_is_followed_through_groups_parents_and_exports() {
+fn a_circle_is_followed_through_groups_parents_and_exports() {
     let sources = [
         ("", "pub use c::Thing;"),
         ("a", "fn f() { b::g() }"),
@@ -199,5 +199,5 @@ fn a_cycle_is_followed_through_groups_parents_and_exports() {
             text.to_owned(),
         )
     });
-    assert_eq!(largest_cycle(&sources.into()), ["a", "a::b", "c"]);
+    assert_eq!(circles(&sources.into()), [vec!["a", "c"]].into());
 }
