@@ -901,6 +901,7 @@ mod tests {
                 created.store(true, Ordering::Relaxed);
                 (201, br#"{"Id":"late","Warnings":[]}"#.to_vec())
             }
+            "GET /networks" => (200, b"[]".to_vec()),
             "POST /networks/create" => (201, br#"{"Id":"bridge","Warning":""}"#.to_vec()),
             "POST /containers/late/start" | "DELETE /containers/late" => (204, Vec::new()),
             "GET /containers/json" if created.load(Ordering::Relaxed) => {

@@ -277,7 +277,7 @@ impl PodDir {
         }
         for mount in spec.mounts.iter().filter(|mount| mount.sub_path.is_none()) {
             if let Some(Backing::Projected(directory)) = backing_of(&mount.volume) {
-                nested::create_mount_points(&directory, &mount.path, &mounted)
+                create_mount_points(&directory, &mount.path, &mounted)
                     .map_err(|error| ContainerError::of_mount(mount, error.to_string()))?;
             }
         }
@@ -313,6 +313,23 @@ impl PodDir {
             tracing::warn!(path = %path.display(), %error, "cannot remove an exited container's files, which stay until its pod is removed");
         }
     }
+}
+
+/// Creates the mount points of the mounts below a volume of projected files.
+fn create_mount_points(
+    directory: &Path,
+    mounted_at: &str,
+    mounts: &[Mounted],
+) -> Result<(), VolumeError> {
+    for mount in mounts {
+        let (path, source) = match mount {
+            Mounted::Path { host, path, .. } => (path, Some(host.as_path())),
+            Mounted::Volume { path, .. } | Mounted::Empty { path } => (path, None),
+        };
+        nested::create_mount_point(directory, mounted_at, path, source)
+            .map_err(at("create a mount point in", directory))?;
+    }
+    Ok(())
 }
 
 /// Resolves a mount, including its `subPath`.
