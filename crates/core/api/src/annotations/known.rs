@@ -35,7 +35,7 @@ const SETTINGS: [(&str, &str); 18] = [
 ];
 
 /// The annotations in which Coracle keeps its own state. An exported object has them too.
-const STATE: [&str; 20] = [
+const STATE: [&str; 21] = [
     super::CONFLICT,
     super::UNFINISHED_RESTORE,
     compose::IMPORTED_FROM,
@@ -47,6 +47,7 @@ const STATE: [&str; 20] = [
     MOVING_ANNOTATION,
     storage::DIRECTORY,
     storage::EPHEMERAL,
+    storage::host_path::NODES_ANNOTATION,
     storage::LAST_MOVE,
     storage::MOVE,
     storage::MOVE_FAILED,
