@@ -58,7 +58,7 @@ fn a_job_has_the_data_of_the_program_with_its_name() {
         .coracle(&["sql", "deployment/todo", "CREATE TABLE items (title)"])
         .ok();
 
-    cluster.write("task.wat", &Guest::new().forever().wat());
+    cluster.write("task.wat", &Guest::new().sleep(1_000).forever().wat());
     let mut job = cluster.coracle_command(&["run", "task.wat", "--job", "--name", "todo"]);
     let mut job = job.spawn().unwrap();
     let pod = eventually("the Job has a pod", || {
@@ -133,7 +133,8 @@ fn a_tag_that_is_pushed_again_rolls_out() {
     let cluster = Cluster::up();
     let run = format!("run {}/idle:1 --no-service", registry.host);
     for version in ["first", "second"] {
-        let program = Guest::new().print(&format!("{version}\n")).forever();
+        let program = Guest::new().print(&format!("{version}\n"));
+        let program = program.sleep(1_000).forever();
         registry.push("idle:1", &program.wat()).ok();
         coracle(&cluster, &run).ok();
         super::develop::until_contains(version, || coracle(&cluster, "logs idle").stdout);
