@@ -414,6 +414,7 @@ const PURE_DEPENDENCIES: &[&str] = &[
     "blake3",
     "bumpalo",
     "bytes",
+    "encoding_rs",
     "fastrand",
     "futures-io", // traits only: a stream of bytes without an async runtime
     "hex",

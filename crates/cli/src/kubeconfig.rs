@@ -18,6 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use coracle_api::codec::yaml;
 use coracle_base::OrderBy as _;
 use coracle_disk::NewFile;
+use coracle_os::input;
 use coracle_os::process::is_running;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -714,7 +715,7 @@ fn servers_of(cluster: &Value) -> Vec<String> {
 }
 
 fn read_file(path: &Path) -> Result<Map<String, Value>> {
-    let bytes = match fs::read(path) {
+    let bytes = match input::read(path, input::TEXT_BYTES_MAX) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),

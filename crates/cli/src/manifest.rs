@@ -1,11 +1,11 @@
 //! Reads manifests and the images that their directories list, and sends them to the server.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::cli::{self, Report, Verb};
 use coracle::{Applied, ApplyOptions, Manifest};
+use coracle_os::input;
 use coracle_routes::table::{Apply, Delete};
 use sha2::{Digest as _, Sha256};
 
@@ -54,8 +54,7 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
     let mut manifests = Manifests::default();
     for path in paths {
         let more = if path == Path::new("-") {
-            let mut bytes = Vec::new();
-            std::io::copy(&mut std::io::stdin(), &mut bytes)
+            let bytes = input::read_stream(std::io::stdin(), input::TEXT_BYTES_MAX)
                 .context("cannot read standard input")?;
             Manifest::parse(bytes)?
         } else {
@@ -89,8 +88,7 @@ pub(crate) async fn read_with_compose(
 }
 
 fn read_images(directory: &Path, path: &Path, manifests: &mut Manifests) -> Result<()> {
-    let text =
-        fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = input::read_text(path).with_context(|| format!("cannot read {}", path.display()))?;
     for (number, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -156,6 +154,8 @@ pub(crate) fn fingerprint(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -27,7 +27,9 @@ pub use coracle_member_handle::member_file::{holds_worker, last_address, last_me
 pub use coracle_node_driver::backup;
 pub use coracle_node_driver::backup::claim_in_backup;
 pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
-pub use coracle_node_driver::images::{Image, ImageDirectory};
+pub use coracle_node_driver::images::{
+    ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, Image, ImageDirectory, is_archive,
+};
 #[cfg(feature = "registry")]
 pub use coracle_node_driver::registries::{push_image, wasm_digest};
 pub use coracle_node_driver::volumes::{

@@ -2,10 +2,14 @@
 
 pub(super) mod source_code;
 
+use std::fs::File;
+use std::io::Read as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use coracle::cli::{ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, is_archive};
+use coracle_os::input;
 use coracle_routes::table::{ImportImage, InspectImage, ListImages, PruneImages, RemoveImage};
 use coracle_routes::types::{ImageDetails, ImageRecord, NameParameters, PruneParameters};
 
@@ -177,7 +181,22 @@ pub(super) async fn read(file: &Path) -> Result<Vec<u8>> {
     if let Some(packed) = packed(file).await? {
         return Ok(packed.archive);
     }
-    std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+    let bytes = input::read(file, bytes_max(file));
+    bytes.with_context(|| format!("cannot read {}", file.display()))
+}
+
+/// Only an archive of containers may exceed the limit of WebAssembly. A pipe may be one, and cannot
+/// be looked at in advance.
+fn bytes_max(file: &Path) -> u64 {
+    let mut head = Vec::new();
+    let is_known = file.is_file()
+        && File::open(file)
+            .and_then(|file| file.take(ARCHIVE_HEAD_BYTES as u64).read_to_end(&mut head))
+            .is_ok();
+    if is_known && !is_archive(&head) {
+        return IMAGE_BYTES_MAX as u64;
+    }
+    ARCHIVE_BYTES_MAX
 }
 
 /// Connects to the running cluster. Returns `None` if none is running, in which case the caller

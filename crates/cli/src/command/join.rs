@@ -1,10 +1,10 @@
 //! `coracle join`: adds this machine to a cluster and keeps it running.
 
-use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use coracle_os::input;
 
 use super::up;
 use crate::args::{Join, Up};
@@ -79,18 +79,13 @@ pub(crate) async fn run(join: Join) -> Result<()> {
 }
 
 fn read(file: &Path) -> Result<String> {
-    let context = || format!("cannot read {}", file.display());
-    let mut text = String::new();
-    if file == Path::new("-") {
-        std::io::stdin()
-            .take(TOKEN_BYTES_MAX)
-            .read_to_string(&mut text)
-            .with_context(context)?;
+    let bytes = if file == Path::new("-") {
+        input::read_stream(std::io::stdin(), TOKEN_BYTES_MAX)
     } else {
-        std::fs::File::open(file)
-            .and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut text))
-            .with_context(context)?;
-    }
+        input::read(file, TOKEN_BYTES_MAX)
+    };
+    let text = bytes.and_then(|bytes| input::decode(&bytes));
+    let text = text.with_context(|| format!("cannot read {}", file.display()))?;
     Ok(text.trim().to_owned())
 }
 

@@ -3,7 +3,6 @@
 //! The result goes to stdout, and depends only on the arguments and the files. Progress and speed
 //! go to stderr.
 
-use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -181,7 +180,7 @@ fn with_images(
         if later.iter().any(|(other, _)| other == name) {
             continue;
         }
-        let bytes = fs::read(file)
+        let bytes = coracle_os::input::read(file, coracle::cli::IMAGE_BYTES_MAX as u64)
             .with_context(|| format!("cannot read the image {name} from {}", file.display()))?;
         cluster = cluster.image(name, bytes);
     }

@@ -4,7 +4,6 @@
 mod namespace;
 pub(super) mod schedule;
 
-use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -305,8 +304,8 @@ pub(super) async fn backup_key_on(
 
 /// Reads a passphrase from the first line of a file.
 fn passphrase(file: &Path) -> Result<String> {
-    let text =
-        fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let text = coracle_os::input::read_text(file)
+        .with_context(|| format!("cannot read {}", file.display()))?;
     match text.lines().next() {
         Some(line) if !line.trim().is_empty() => Ok(line.to_owned()),
         _ => bail!("{} has no passphrase in its first line", file.display()),

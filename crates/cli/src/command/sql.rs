@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{ArgGroup, Args};
+use coracle_os::input;
 use coracle_routes::table::{ExportDatabase, ImportDatabase, MigrateDatabase, RunSql};
 use coracle_routes::types::Blob;
 use coracle_routes::types::{DatabaseParameters, MigrationRequest, SqlRequest, SqlResults};
@@ -196,9 +197,10 @@ async fn migrate(
 
 fn read(file: &Path) -> Result<String> {
     let text = if file == Path::new("-") {
-        std::io::read_to_string(std::io::stdin())
+        input::read_stream(std::io::stdin(), input::TEXT_BYTES_MAX)
+            .and_then(|bytes| input::decode(&bytes))
     } else {
-        std::fs::read_to_string(file)
+        input::read_text(file)
     };
     text.with_context(|| format!("cannot read {}", file.display()))
 }

@@ -528,7 +528,7 @@ fn audit(audit: &Audit) -> Result<Option<AuditOptions>> {
     options.file_bytes = audit.maxsize.saturating_mul(1 << 20).max(1);
     options.older_files = audit.maxbackup;
     if let Some(policy) = &audit.policy {
-        let text = fs::read_to_string(policy)
+        let text = coracle_os::input::read_text(policy)
             .with_context(|| format!("cannot read {}", policy.display()))?;
         options.policy = Some(text);
     }

@@ -9,6 +9,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api::codec::yaml::{self, Outline};
 use coracle_api::json::{entries, items_mut, set, text};
+use coracle_os::input::{self, TEXT_BYTES_MAX};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -45,7 +46,7 @@ pub(crate) fn is_compose(path: &Path) -> bool {
     if !path.is_file() {
         return default_file(path).is_some();
     }
-    let bytes = fs::read(path).unwrap_or_default();
+    let bytes = input::read(path, TEXT_BYTES_MAX).unwrap_or_default();
     let Ok(documents) = yaml::parse_documents(&bytes) else {
         let name = path.file_name().unwrap_or_default();
         return name.to_string_lossy().contains("compose");
@@ -129,11 +130,12 @@ impl Project {
     /// Whether somebody has named the project. By default, it has the name of its directory.
     pub(crate) fn has_chosen_name(&self) -> bool {
         let has_key = |file: &PathBuf| {
-            let documents = yaml::parse_documents(&fs::read(file).unwrap_or_default());
+            let documents =
+                yaml::parse_documents(&input::read(file, TEXT_BYTES_MAX).unwrap_or_default());
             documents.is_ok_and(|all| all.iter().any(|document| document["name"].is_string()))
         };
         let variables = self.files[0].with_file_name(".env");
-        let variables = fs::read_to_string(variables).unwrap_or_default();
+        let variables = input::read_text(&variables).unwrap_or_default();
         self.files.iter().any(has_key)
             || std::env::var_os(NAME_VARIABLE).is_some_and(|name| !name.is_empty())
             || variables
@@ -239,7 +241,7 @@ impl Project {
     /// anchor, `extends` or `include` gets the line of its nearest ancestor.
     pub(super) fn locate(&self, path: &str) -> String {
         let outlines = self.files.iter().filter_map(|file| {
-            let documents = yaml::documents(&fs::read(file).ok()?).ok()?;
+            let documents = yaml::documents(&input::read(file, TEXT_BYTES_MAX).ok()?).ok()?;
             Some((file, documents.first()?.source.outline()))
         });
         // Among equals, the last file wins, as it does in the merge.

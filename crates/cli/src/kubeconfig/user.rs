@@ -4,7 +4,6 @@
 //! The user may have edited the file, so this module follows kubectl for every kind of credential
 //! that a cluster accepts: a token or a client certificate, given inline, in a file or by a plugin.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -217,8 +216,7 @@ fn inline_or_file(
 
 fn read_text(directory: &Path, file: &Path) -> Result<String> {
     let file = directory.join(file);
-    let bytes = fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    coracle_os::input::read_text(&file).with_context(|| format!("cannot read {}", file.display()))
 }
 
 impl User {
@@ -293,6 +291,8 @@ impl Plugin {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use tempfile::TempDir;
 
     use super::*;

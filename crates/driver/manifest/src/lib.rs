@@ -22,6 +22,7 @@ use coracle_api::json::text;
 use coracle_api::name::path_segment_name;
 use coracle_api::{GroupVersion, Registry, Status};
 use coracle_member_handle::{Error, ErrorKind, Location};
+use coracle_os::input;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -156,7 +157,8 @@ impl Manifest {
             files.sort();
         }
         for file in files {
-            let bytes = std::fs::read(&file).map_err(|error| unreadable(&file, error))?;
+            let bytes = input::read(&file, input::TEXT_BYTES_MAX)
+                .map_err(|error| unreadable(&file, error))?;
             manifest.add_text(&bytes, Some(file.into()))?;
         }
         if path.is_dir() && manifest.is_empty() {

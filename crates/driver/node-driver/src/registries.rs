@@ -8,10 +8,14 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use coracle_api::codec::yaml::{self, Outline};
 use coracle_member_handle::{Error, ErrorKind};
+use coracle_os::input::{self, TEXT_BYTES_MAX};
 use coracle_outbound::{BundleError, CaCertificates, IdentityError, Pem};
 use coracle_runtime::Login;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 #[cfg(feature = "registry")]
 mod client;
@@ -40,18 +44,23 @@ enum FileError {
     #[error(transparent)]
     Read(#[from] std::io::Error),
     #[error(transparent)]
-    Yaml(#[from] coracle_api::codec::yaml::YamlError),
+    Yaml(#[from] yaml::YamlError),
     #[error(transparent)]
     Schema(#[from] serde_json::Error),
-    #[error("mirrors.{name:?}: {cause}")]
-    Mirror { name: String, cause: EntryError },
-    #[error("configs.{name:?}: {cause}")]
-    Config { name: String, cause: EntryError },
+    #[error("line {line}: {section}.{name:?}: {cause}")]
+    Entry {
+        line: u64,
+        section: &'static str,
+        name: String,
+        cause: EntryError,
+    },
 }
 
 /// Why an entry of `mirrors` or `configs` is invalid.
 #[derive(Debug, thiserror::Error)]
 enum EntryError {
+    #[error(transparent)]
+    Schema(#[from] serde_json::Error),
     #[error(transparent)]
     Endpoint(#[from] coracle_images::EndpointError),
     #[error("rewrite: {0}")]
@@ -68,10 +77,6 @@ enum EntryError {
     Identity(#[from] IdentityError),
     #[error("a client certificate needs both cert_file and key_file")]
     IncompleteIdentity,
-    #[error("auth: {0}")]
-    AuthBase64(base64::DecodeError),
-    #[error("auth: {0}")]
-    AuthUtf8(std::string::FromUtf8Error),
     #[error("auth is not user:password in base64")]
     AuthFormat,
 }
@@ -80,8 +85,8 @@ enum EntryError {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct File {
-    mirrors: BTreeMap<String, Option<Mirror>>,
-    configs: BTreeMap<String, Option<Config>>,
+    mirrors: BTreeMap<String, Value>,
+    configs: BTreeMap<String, Value>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -141,35 +146,35 @@ impl Registries {
                 format!("the registries file {}: {cause}", path.display()),
             )
         };
-        let text = std::fs::read(path).map_err(|error| invalid(error.into()))?;
+        let text = input::read(path, TEXT_BYTES_MAX).map_err(|error| invalid(error.into()))?;
         Self::parse(&text).map_err(invalid)
     }
 
     fn parse(text: &[u8]) -> Result<Self, FileError> {
-        let value = coracle_api::codec::yaml::parse(text)?;
-        let file: Option<File> = serde_json::from_value(value)?;
-        let File { mirrors, configs } = file.unwrap_or_default();
+        let File { mirrors, configs } = deserialize(yaml::parse(text)?)?;
         let mut registries = coracle_images::Registries::default();
+        let Some(document) = yaml::documents(text)?.pop() else {
+            return Ok(Self(registries));
+        };
+        let outline = document.source.outline();
+        let entry_of = |section: &str, name: &str| outline.find(&format!("{section}.{name}"));
+        let invalid = |section, name: &str, cause| FileError::Entry {
+            line: entry_of(section, name).position.line,
+            section,
+            name: name.to_owned(),
+            cause,
+        };
         for (name, mirror) in mirrors {
-            let mirror =
-                mirror
-                    .unwrap_or_default()
-                    .checked()
-                    .map_err(|cause| FileError::Mirror {
-                        name: name.clone(),
-                        cause,
-                    })?;
+            let mirror = deserialize(mirror).map_err(EntryError::from);
+            let mirror = mirror.and_then(Mirror::checked);
+            let mirror = mirror.map_err(|cause| invalid("mirrors", &name, cause))?;
             registries.mirrors.insert(name, mirror);
         }
-        for (name, config) in configs {
-            let settings =
-                config
-                    .unwrap_or_default()
-                    .checked()
-                    .map_err(|cause| FileError::Config {
-                        name: name.clone(),
-                        cause,
-                    })?;
+        for (name, mut config) in configs {
+            keep_spelling_of_auth(&mut config, entry_of("configs", &name));
+            let config = deserialize(config).map_err(EntryError::from);
+            let settings = config.and_then(Config::checked);
+            let settings = settings.map_err(|cause| invalid("configs", &name, cause))?;
             if name == "*" && settings.login.is_some() {
                 tracing::warn!(
                     "the login of configs.\"*\" goes only to the mirrors' endpoints: a pod may name any other registry"
@@ -178,6 +183,71 @@ impl Registries {
             registries.hosts.insert(host_of(&name).to_owned(), settings);
         }
         Ok(Self(registries))
+    }
+}
+
+/// Takes a password such as `0123` or `no` as the text that was written, as k3s does.
+fn keep_spelling_of_auth(config: &mut Value, outline: &Outline) {
+    let Some(Value::Object(auth)) = config.get_mut("auth") else {
+        return;
+    };
+    for (key, value) in auth {
+        let written = &outline.find(&format!("auth.{key}")).text;
+        if (value.is_number() || value.is_boolean()) && !written.is_empty() {
+            *value = written.as_str().into();
+        }
+    }
+}
+
+/// Deserializes a part of the file, in which a key without a value counts as absent. The error
+/// quotes no value, because a misplaced one may be a password.
+fn deserialize<T: DeserializeOwned + Default>(mut value: Value) -> serde_json::Result<T> {
+    if value.is_null() {
+        return Ok(T::default());
+    }
+    remove_empty_keys(&mut value);
+    T::deserialize(&value).map_err(|error| {
+        redact(&mut value);
+        T::deserialize(&value).err().unwrap_or(error)
+    })
+}
+
+/// Leaves the names of registries, which have a meaning even without settings.
+fn remove_empty_keys(value: &mut Value) {
+    const KEYS: [&str; 9] = [
+        "mirrors",
+        "configs",
+        "endpoint",
+        "rewrite",
+        "username",
+        "password",
+        "auth",
+        "identity_token",
+        "insecure_skip_verify",
+    ];
+    let Value::Object(map) = value else { return };
+    map.retain(|key, value| !value.is_null() || !KEYS.contains(&key.as_str()));
+    map.values_mut().for_each(remove_empty_keys);
+}
+
+fn redact(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = "…".into(),
+        Value::Number(number) => *number = 0.into(),
+        Value::Array(items) => items.iter_mut().for_each(redact),
+        Value::Object(map) => {
+            map.values_mut().for_each(redact);
+            // Without a space after its colon, `password:secret` is one key.
+            let cut = |key: &str| {
+                key.split_inclusive(':')
+                    .next()
+                    .unwrap_or_default()
+                    .to_owned()
+            };
+            let entries = std::mem::take(map).into_iter();
+            *map = entries.map(|(key, value)| (cut(&key), value)).collect();
+        }
+        Value::Null | Value::Bool(_) => {}
     }
 }
 
@@ -218,7 +288,7 @@ impl Config {
         };
         settings.skip_verify = tls.insecure_skip_verify;
         let read = |key: &'static str, path: &Path| {
-            std::fs::read(path).map_err(|cause| EntryError::Read {
+            input::read(path, TEXT_BYTES_MAX).map_err(|cause| EntryError::Read {
                 key,
                 path: path.to_owned(),
                 cause,
@@ -262,10 +332,10 @@ impl Auth {
                 password: self.password,
             });
         }
-        let bytes = STANDARD
-            .decode(&self.both)
-            .map_err(EntryError::AuthBase64)?;
-        let text = String::from_utf8(bytes).map_err(EntryError::AuthUtf8)?;
+        // The decoders' errors would quote a part of the password.
+        let bytes = STANDARD.decode(&self.both).ok();
+        let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
+        let text = text.ok_or(EntryError::AuthFormat)?;
         let (username, password) = text.split_once(':').ok_or(EntryError::AuthFormat)?;
         Ok(Login {
             username: username.to_owned(),
@@ -328,6 +398,29 @@ configs:
             Some("t")
         );
         assert!(Registries::parse(b"").unwrap().0.mirrors.is_empty());
+    }
+
+    #[test]
+    fn a_section_may_be_empty_and_a_password_keeps_its_spelling() {
+        Registries::parse(b"mirrors:\nconfigs:\n").unwrap();
+        for password in ["123456", "0123", "1e3", "no"] {
+            let text =
+                format!("configs: {{'a.b:1': {{auth: {{username: me, password: {password}}}}}}}");
+            let Registries(found) = Registries::parse(text.as_bytes()).unwrap();
+            assert_eq!(
+                found.hosts["a.b:1"].login.as_ref().unwrap().password,
+                password
+            );
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_line_and_no_password() {
+        for entry in ["hush", "{auth: hush}", "{auth: {password:hush}}"] {
+            let error = refusal(&format!("configs:\n  a: {entry}"));
+            assert!(error.starts_with("line 2: configs.\"a\": "), "{error}");
+            assert!(!error.contains("hush"), "{error}");
+        }
     }
 
     #[test]

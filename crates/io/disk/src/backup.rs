@@ -327,6 +327,19 @@ impl BackupHead {
         }
     }
 
+    /// The first release took the byte order mark of a passphrase's file for a part of the
+    /// passphrase. Deriving keys is slow, so that happens only if the plain one does not fit.
+    fn sealer_with_mark(&self, key: &BackupKey) -> Option<LazySealer> {
+        let (Protection::Passphrase(salt), BackupKey::Passphrase(passphrase)) =
+            (&self.protection, key)
+        else {
+            return None;
+        };
+        let salt = *salt;
+        let marked = format!("\u{feff}{passphrase}");
+        Some(Box::new(move || Sealer::of_passphrase(&marked, &salt)))
+    }
+
     /// The error for a valid key or passphrase that is not the one of the backup in `file`.
     fn wrong_key(&self, file: &Path, key: &BackupKey, sealer: &Sealer) -> Error {
         let file = file.display();
@@ -462,6 +475,7 @@ pub fn read_backup(
     // The first read may have gone past the header, so put those bytes back in front.
     let rest = Box::new(io::Cursor::new(rest.to_vec()).chain(opened));
     let mut sections = BackupSections::new(head_bytes, rest, head.sealer(key)?);
+    sections.marked = head.sealer_with_mark(key);
     let contents = sections.contents().map_err(|source| match source {
         Unreadable::Sealed {
             number: 0,
@@ -487,6 +501,8 @@ enum Unreadable {
     Longer(u64),
 }
 
+type LazySealer = Box<dyn FnOnce() -> Sealer + Send>;
+
 /// Reads the sections of a backup. The [`Read`] implementation returns only authenticated bytes,
 /// and reports EOF at the end of the current section.
 ///
@@ -495,6 +511,8 @@ pub struct BackupSections {
     file: Box<dyn Read + Send>,
     binding: String,
     sealer: Sealer,
+    /// The keys to try if `sealer` does not open the first piece.
+    marked: Option<LazySealer>,
     number: u64,
     /// The unread bytes of the current chunk.
     plain: Bytes,
@@ -517,6 +535,7 @@ impl BackupSections {
             file,
             binding,
             sealer,
+            marked: None,
             number: 0,
             plain: Bytes::new(),
             ends: Ends::Nothing,
@@ -575,9 +594,14 @@ impl BackupSections {
         }
         let mut sealed = vec![0; length];
         self.file.read_exact(&mut sealed).map_err(failed)?;
-        let opened = self
-            .sealer
-            .open(&purpose(&self.binding, number, flag), &sealed);
+        let purpose = purpose(&self.binding, number, flag);
+        let mut opened = self.sealer.open(&purpose, &sealed);
+        if let Some(marked) = self.marked.take()
+            && matches!(opened, Err(OpenError::UnknownKey))
+        {
+            self.sealer = marked();
+            opened = self.sealer.open(&purpose, &sealed);
+        }
         let plain = opened.map_err(|source| Unreadable::Sealed { number, source })?;
         let ends = [Ends::File, Ends::Section]
             .into_iter()

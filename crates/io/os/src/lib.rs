@@ -10,6 +10,7 @@
 pub mod abort;
 pub mod disk;
 pub mod errno;
+pub mod input;
 pub mod machine;
 pub mod names;
 pub mod private;

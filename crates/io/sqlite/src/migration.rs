@@ -6,6 +6,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::gateway::Connection;
 
+/// The byte order mark.
+const MARK: char = '\u{feff}';
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS coracle_migrations (
     position INTEGER PRIMARY KEY,
     name TEXT NOT NULL,
@@ -110,7 +112,8 @@ async fn apply(
 ) -> Result<bool, Cause> {
     let position = SqlValue::Integer(position);
     let name = SqlValue::Text(migration.name);
-    let digest = SqlValue::Text(hex::encode(Sha256::digest(&migration.sql)));
+    let plain = migration.sql.trim_start_matches(MARK).replace("\r\n", "\n");
+    let digest = digest_of(&plain);
     // SQLite changes most things about a table by copying and dropping it. With foreign keys on,
     // the drop would delete the rows that refer to it.
     for sql in ["PRAGMA foreign_keys = OFF", "BEGIN IMMEDIATE", CREATE] {
@@ -123,7 +126,7 @@ async fn apply(
         if *known_name != name {
             return Err(Cause::Reordered(quoted(known_name)));
         }
-        if *known_digest != digest {
+        if *known_digest != digest && !is_of_other_form(known_digest, &plain, &migration.sql) {
             return Err(Cause::Changed);
         }
         connection.execute("ROLLBACK".into(), Vec::new()).await?;
@@ -148,9 +151,40 @@ async fn apply(
     Ok(true)
 }
 
+fn digest_of(text: &str) -> SqlValue {
+    SqlValue::Text(hex::encode(Sha256::digest(text)))
+}
+
+/// Whether a digest is that of the same text with other line ends or with a byte order mark, which
+/// Git and editors change. The first release recorded the digest of the text as it was `given`.
+fn is_of_other_form(known: &SqlValue, plain: &str, given: &str) -> bool {
+    let forms = [plain, &plain.replace('\n', "\r\n"), given];
+    let matches = |form: &str| *known == digest_of(form);
+    forms
+        .iter()
+        .any(|form| matches(form) || matches(&format!("{MARK}{form}")))
+}
+
 fn quoted(value: &SqlValue) -> String {
     match value {
         SqlValue::Text(text) => format!("{text:?}"),
         other => format!("{other:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_that_was_recorded_with_a_mark_or_other_line_ends_still_matches() {
+        for recorded in ["a;\r\nb;\r\n", "\u{feff}a;\nb;\n", "\u{feff}a;\r\nb;\n"] {
+            assert!(is_of_other_form(
+                &digest_of(recorded),
+                "a;\nb;\n",
+                "a;\r\nb;\n"
+            ));
+        }
+        assert!(!is_of_other_form(&digest_of("a;\n"), "b;\n", "b;\n"));
     }
 }

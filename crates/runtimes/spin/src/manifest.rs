@@ -100,7 +100,7 @@ pub(crate) enum Files {
 /// Fails if a file cannot be read or downloaded, the manifest is malformed, or Coracle cannot run
 /// the application.
 pub async fn pack(manifest: &Path, cache: &Path) -> Result<Packed, PackError> {
-    let text = fs::read_to_string(manifest)?;
+    let text = coracle_os::input::read_text(manifest)?;
     let table: toml::Table = text.parse()?;
     // Check the version first, so that an old manifest gets a helpful error rather than a schema
     // error.

@@ -1,6 +1,5 @@
 //! The patterns of `.gitignore`, `.dockerignore` and Spin's manifests.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -72,7 +71,7 @@ pub(super) enum Rules {
 
 impl Rules {
     pub(super) fn of_docker(file: &Path, context: &Path) -> Self {
-        let text = fs::read_to_string(file).unwrap_or_default();
+        let text = coracle_os::input::read_text(file).unwrap_or_default();
         let mut rules = Vec::new();
         for line in text.lines().map(str::trim) {
             let pattern = line.strip_prefix('!').unwrap_or(line).trim_matches('/');

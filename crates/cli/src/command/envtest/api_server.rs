@@ -57,7 +57,8 @@ struct Configuration {
 pub(super) async fn run(mut flags: Flags, options: &Options) -> Result<()> {
     let stores = flags.list("etcd-servers");
     let Configuration { builder, warnings } = configure(flags, options, |path| {
-        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+        coracle_os::input::read_text(path)
+            .with_context(|| format!("cannot read {}", path.display()))
     })?;
     for warning in &warnings {
         warn(warning);

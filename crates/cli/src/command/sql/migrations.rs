@@ -119,7 +119,7 @@ fn read_script(
     name: &str,
     earlier: &[MigrationScript],
 ) -> Result<MigrationScript, Refusal> {
-    let contents = fs::read_to_string(directory.join(name))?;
+    let contents = coracle_os::input::read_text(&directory.join(name))?;
     let forward = text::forward_part(&contents)?;
     // Flyway replaces these even inside a string, where SQLite would accept them as they are.
     if name.starts_with('V') && forward.sql.contains("${") {

@@ -5,7 +5,6 @@
 //! library matches kubectl exactly. Booleans follow YAML 1.1, and a leading zero means octal, so
 //! `defaultMode: 0644` is 420.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use serde::de::IgnoredAny;
@@ -19,7 +18,7 @@ mod tests;
 mod write;
 
 pub use outline::Outline;
-use read::{Duplicates, ExpansionLimit};
+use read::{ExpansionLimit, Input};
 pub use write::to_string;
 
 /// The maximum number of documents in one input, including empty ones.
@@ -148,7 +147,7 @@ pub fn parse(bytes: &[u8]) -> Result<Value, YamlError> {
     read_all(
         bytes,
         BODY_NODES_MAX,
-        Duplicates::Refuse,
+        Input::Body,
         &mut |document| match only.replace(document.value) {
             None => Ok(()),
             Some(_) => Err(YamlError::of(
@@ -175,7 +174,7 @@ pub fn documents(bytes: &[u8]) -> Result<Vec<Document>, YamlError> {
     read_all(
         bytes,
         MANIFEST_NODES_MAX,
-        Duplicates::Note,
+        Input::Manifest,
         &mut |document| {
             documents.push(document);
             Ok(())
@@ -187,10 +186,12 @@ pub fn documents(bytes: &[u8]) -> Result<Vec<Document>, YamlError> {
 fn read_all(
     bytes: &[u8],
     nodes: usize,
-    duplicates: Duplicates,
+    input: Input,
     take: &mut dyn FnMut(Document) -> Result<(), YamlError>,
 ) -> Result<(), YamlError> {
-    let text = decode(bytes)?;
+    // A byte order mark selects UTF-16, which PowerShell's `>` writes.
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    let text = normalize(&text);
     // All documents share one budget, so splitting the input does not evade the limits.
     let mut budget = ExpansionLimit::new(nodes, text.len());
     let mut next = Position::START;
@@ -208,13 +209,16 @@ fn read_all(
                 format!("the text has more than {DOCUMENTS_MAX} documents"),
             )),
             _ if is_json => read::json(document_text, origin, &mut budget),
-            _ => read::yaml(document_text, origin, duplicates, &mut budget),
+            _ => read::yaml(document_text, origin, input, &mut budget),
         };
         let numbered = |error| YamlError {
             document: number,
             ..error
         };
         let document = document.map_err(numbered)?;
+        if is_malformed {
+            check_is_decoded(&document, encoding.name()).map_err(numbered)?;
+        }
         if !document.value.is_null() {
             take(document).map_err(numbered)?;
             number += 1;
@@ -223,25 +227,38 @@ fn read_all(
     Ok(())
 }
 
-/// Decodes a file as UTF-8 or UTF-16. PowerShell's `>` writes UTF-16.
-fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, YamlError> {
-    let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, odd) = rest.as_chunks();
-        let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-        let text = text.ok().filter(|_| odd.is_empty());
-        text.map(Cow::Owned)
-            .ok_or_else(|| YamlError::new(Position::START, "the text is not valid UTF-16"))
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
-            str::from_utf8(rest).map(Cow::Borrowed).map_err(|error| {
-                let valid = String::from_utf8_lossy(&rest[..error.valid_up_to()]);
-                YamlError::new(Position::START.after(&valid), "the text is not valid UTF-8")
-            })
-        }
+/// Rewrites the lines that kubectl accepts where files were joined: a byte order mark may begin a
+/// line, and any space or a comment may follow a separator directly.
+fn normalize(text: &str) -> String {
+    let mut normal = String::with_capacity(text.len());
+    for line in text.split_inclusive('\n') {
+        let line = line.trim_start_matches('\u{feff}');
+        let rest = line.strip_prefix("---").map(str::trim);
+        let is_separator = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('#'));
+        normal.push_str(if is_separator { "---\n" } else { line });
     }
+    normal
+}
+
+/// Fails if bytes that could not be decoded are part of a key or a value. A comment may have them.
+fn check_is_decoded(document: &Document, encoding: &str) -> Result<(), YamlError> {
+    const REPLACEMENT: char = char::REPLACEMENT_CHARACTER;
+    if !document.value.to_string().contains(REPLACEMENT) {
+        return Ok(());
+    }
+    let Source { origin, text, .. } = &document.source;
+    let mut at = *origin;
+    let places = text.split_inclusive('\n').filter_map(|line| {
+        let start = at;
+        at = at.after(line);
+        let (before, _) = line.split_once(REPLACEMENT)?;
+        Some((before.contains('#'), start.after(before)))
+    });
+    let place = places.min_by_key(|(may_be_comment, _)| *may_be_comment);
+    Err(YamlError::new(
+        place.map_or(*origin, |(_, place)| place),
+        format!("the text is not valid {encoding}"),
+    ))
 }
 
 /// Splits the input before each `---` line, which ends a document wherever it appears. A directive

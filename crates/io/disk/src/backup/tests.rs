@@ -281,3 +281,17 @@ fn a_data_directory_rejects_the_key_file_of_another() {
         "put this directory's own key file back from its copy"
     );
 }
+
+#[test]
+fn a_backup_whose_passphrase_was_saved_with_a_mark_opens_without_it() {
+    let (_directory, source) = source();
+    let file = saved(&source, Some("\u{feff}correct horse"));
+    let read = |passphrase: &str| {
+        let key = BackupKey::Passphrase(passphrase.into());
+        let opened = Box::new(io::Cursor::new(file.clone()));
+        read_backup(opened, Path::new("old.backup"), &key).map(|(_, _, sections)| sections)
+    };
+    assert!(!read("correct horse").unwrap().next_section().unwrap());
+    let error = read("correct house").unwrap_err().to_string();
+    assert!(error.contains("does not decrypt"), "{error}");
+}

@@ -12,8 +12,8 @@ pub struct Outline {
     pub position: Position,
     /// The value's key, or empty for a list item.
     key: String,
-    /// A scalar's text.
-    text: String,
+    /// A scalar's text, as it was written.
+    pub text: String,
     children: Vec<Self>,
 }
 

@@ -21,11 +21,13 @@ const DUPLICATES_MAX: usize = 8;
 const REPAIR_READS_MAX: usize = 16;
 const REPAIR_BYTES_MIN: usize = 1 << 20;
 
-/// How to handle a duplicate key.
+/// Whose reading to follow.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Duplicates {
-    Refuse,
-    Note,
+pub(super) enum Input {
+    /// The API server's, which refuses a duplicate key.
+    Body,
+    /// kubectl's, which accepts one, and ends the last line if the file does not.
+    Manifest,
 }
 
 /// Tracks how much of its limits the input has used.
@@ -114,7 +116,7 @@ pub(super) fn json(
 pub(super) fn yaml(
     text: &str,
     origin: Position,
-    policy: Duplicates,
+    input: Input,
     budget: &mut ExpansionLimit,
 ) -> Result<Document, YamlError> {
     let mut text = Cow::Borrowed(text);
@@ -124,7 +126,8 @@ pub(super) fn yaml(
         let mut reader = Reader {
             parser: parser(&text),
             origin,
-            policy,
+            input,
+            open_end: open_end(&text).filter(|_| input == Input::Body),
             budget: *budget,
             anchors,
             duplicates,
@@ -164,6 +167,12 @@ pub(super) fn yaml(
         budget.repair_bytes_left = left;
         text = Cow::Owned(repaired);
     }
+}
+
+/// Returns the number of characters, if the last line has content but no line break.
+fn open_end(text: &str) -> Option<usize> {
+    let last = text.rsplit(['\n', '\r']).next()?;
+    (!last.chars().all(is_blank)).then(|| text.chars().count())
 }
 
 /// Rewrites syntax that YAML 1.2 forbids but kubectl accepts: `[cat, -]`, `"a"# comment` and
@@ -227,7 +236,9 @@ struct Anchored {
 struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     origin: Position,
-    policy: Duplicates,
+    input: Input,
+    /// A block scalar that ends at this index has no final line break.
+    open_end: Option<usize>,
     budget: ExpansionLimit,
     anchors: BTreeMap<usize, Anchored>,
     duplicates: Vec<(String, Position)>,
@@ -243,7 +254,15 @@ impl<'a> Reader<'a> {
             .transpose()
             .map_err(ReadError::Syntax)?;
         Ok(
-            next.map_or((Event::StreamEnd, self.origin), |(event, span)| {
+            next.map_or((Event::StreamEnd, self.origin), |(mut event, span)| {
+                // The parser adds a line break at the end of the input.
+                if let Event::Scalar(text, ScalarStyle::Literal | ScalarStyle::Folded, ..) =
+                    &mut event
+                    && self.open_end == Some(span.end.index())
+                    && text.ends_with('\n')
+                {
+                    text.to_mut().pop();
+                }
                 (event, position(self.origin, &span.start))
             }),
         )
@@ -352,7 +371,7 @@ impl<'a> Reader<'a> {
             }
             // Overriding a merged key once is not a duplicate.
             if !merged.remove(&key) && map.contains_key(&key) {
-                if self.policy == Duplicates::Refuse {
+                if self.input == Input::Body {
                     return Err(YamlError::of(at, YamlProblem::DuplicateKey(key)).into());
                 }
                 if self.duplicates.len() < DUPLICATES_MAX {

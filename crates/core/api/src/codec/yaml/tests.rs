@@ -233,3 +233,41 @@ proptest::proptest! {
         let _ = parse_documents(&bytes);
     }
 }
+
+#[test]
+fn files_that_were_joined_are_read_as_kubectl_reads_them() {
+    for text in [
+        "\u{feff}a: 1\r\n---\n\u{feff}b: 2\r\n".as_bytes(),
+        "\u{feff}{\"a\": 1}\r\n\u{feff}{\"b\": 2}\r\n".as_bytes(),
+        b"a: 1\n---# second\nb: 2",
+        "a: 1\n---\u{a0}\nb: 2".as_bytes(),
+        b"a: 1\n---\n# Caf\xe9\nb: 2",
+    ] {
+        let expected = [json!({"a": 1}), json!({"b": 2})];
+        assert_eq!(parse_documents(text).unwrap(), expected, "{text:?}");
+    }
+}
+
+#[test]
+fn a_value_in_another_encoding_is_refused_with_its_line() {
+    let error = parse_documents(b"a: 1\n---\n# Caf\xe9\nb: Caf\xe9\n").unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "yaml: line 4, column 7: the text is not valid UTF-8"
+    );
+}
+
+#[test]
+fn only_a_manifest_gets_a_line_break_after_its_last_block_scalar() {
+    for (text, value) in [
+        ("a: |\n  é\n  b", "é\nb"),
+        ("a: >+\n  b", "b"),
+        ("a: |\n  b\n", "b\n"),
+        ("a: |\n  b\n  ", "b\n"),
+        ("a: |\n  b\n# c", "b\n"),
+        ("a: |\n  b\nc: d", "b\n"),
+    ] {
+        assert_eq!(parse(text.as_bytes()).unwrap()["a"], value, "{text:?}");
+    }
+    assert_eq!(parse_documents(b"a: |\n  b").unwrap()[0]["a"], "b\n");
+}
