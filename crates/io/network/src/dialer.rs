@@ -300,21 +300,22 @@ pub fn dial_from_pod<'a>(
             Name::Address(address) if address.is_loopback() => {
                 own_port(plane, &view, from, port).await
             }
-            Name::Address(address) => match endpoints::service_at(&view, address) {
-                Some(key) => dial_service(plane, service(key)).await,
-                None => {
-                    match endpoints::service_outside(plane, &view, address, port, Protocol::Tcp) {
-                        Some(key) => dial_service(plane, service_via(key, Via::Anyhow)).await,
-                        None => {
-                            let to = (address, port).into();
-                            if let Some(entrance) = entrances::at(plane, to, Protocol::Tcp) {
-                                return entrance.dial(plane, from).await;
-                            }
-                            dial_address(plane, &end, to, Protocol::Tcp, source(plane, &end)).await
-                        }
-                    }
+            Name::Address(address) => {
+                let outside = || {
+                    let key =
+                        endpoints::service_outside(plane, &view, address, port, Protocol::Tcp);
+                    key.map(|key| service_via(key, Via::Anyhow))
+                };
+                let inside = endpoints::service_at(&view, address).map(service);
+                if let Some(to) = inside.or_else(outside) {
+                    return dial_service(plane, to).await;
                 }
-            },
+                let to = (address, port).into();
+                if let Some(entrance) = entrances::at(plane, to, Protocol::Tcp) {
+                    return entrance.dial(plane, from).await;
+                }
+                dial_address(plane, &end, to, Protocol::Tcp, source(plane, &end)).await
+            }
             Name::Service(key) => dial_service(plane, service(key)).await,
             Name::Endpoint(key, label) => {
                 let ready = endpoints::of_label(&view, &key, &label, port);

@@ -263,7 +263,12 @@ fn is_harmless(name: &str) -> bool {
 /// `None` for any other annotation.
 fn plain_http(key: &str, value: &str, has_tls: bool) -> Option<PlainHttp> {
     Some(match (key, &*value.to_lowercase()) {
-        ("ssl-redirect", "false") => PlainHttp::Served,
+        // Traefik's public listeners. One with another name may be private.
+        (
+            "traefik.ingress.kubernetes.io/router.entrypoints",
+            "web" | "web,websecure" | "web, websecure" | "websecure,web" | "websecure, web",
+        )
+        | ("ssl-redirect", "false") => PlainHttp::Served,
         ("ssl-redirect", "true") if has_tls => PlainHttp::Redirected,
         ("ssl-redirect" | "kubernetes.io/ingress.allow-http", "true")
         | ("force-ssl-redirect", "false") => PlainHttp::RedirectedIfCertified,
@@ -274,11 +279,6 @@ fn plain_http(key: &str, value: &str, has_tls: bool) -> Option<PlainHttp> {
         | ("traefik.ingress.kubernetes.io/router.entrypoints", "websecure") => {
             PlainHttp::Redirected
         }
-        // Traefik's public listeners. One with another name may be private.
-        (
-            "traefik.ingress.kubernetes.io/router.entrypoints",
-            "web" | "web,websecure" | "web, websecure" | "websecure,web" | "websecure, web",
-        ) => PlainHttp::Served,
         _ => return None,
     })
 }

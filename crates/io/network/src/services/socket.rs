@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use tokio::io::Interest;
+use tokio::io::{Interest, Ready};
 use tokio::runtime::{Handle, Id};
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt as _};
 
@@ -41,7 +41,7 @@ impl SocketWatch {
         stream.as_ref().is_none_or(|stream| {
             let readiness = stream.get_ref().socket().ready(Interest::READABLE);
             let known = readiness.now_or_never();
-            known.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
+            known.is_some_and(|ready| ready.is_ok_and(Ready::is_read_closed))
         })
     }
 }
