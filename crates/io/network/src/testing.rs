@@ -34,6 +34,7 @@ fn resource(kind: &str) -> GroupResource {
         "Secret" => r::SECRETS,
         "Service" => r::SERVICES,
         "Settings" => coracle_api::cluster::settings::SETTINGS,
+        "StatefulSet" => r::STATEFUL_SETS,
         other => panic!("{other} is none of the kinds that tests use"),
     }
 }
@@ -60,8 +61,13 @@ pub(crate) fn view_after_deleting(objects: &[Value], deleted: &[Value]) -> View 
     let put = |object: &Value| {
         let key = key_of(object);
         let attribute = |field: &str| (format!("spec.{field}"), text(&object["spec"][field]));
-        let address = ("status.podIP".to_owned(), text(&object["status"]["podIP"]));
-        let attributes = Attributes::from([attribute("clusterIP"), attribute("nodeName"), address]);
+        let status = |field: &str| (format!("status.{field}"), text(&object["status"][field]));
+        let attributes = Attributes::from([
+            attribute("clusterIP"),
+            attribute("nodeName"),
+            status("podIP"),
+            status("phase"),
+        ]);
         Write::Put {
             key,
             body: canonical_json(object).into(),

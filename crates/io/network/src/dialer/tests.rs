@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
+use tokio::time::Instant;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::lookups::lookup;

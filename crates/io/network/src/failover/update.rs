@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Object;
+use coracle_api::resources::PODS;
 use coracle_api::storage::claims_of;
 use coracle_api::typed::{Pod, READY, seconds};
 use coracle_base::Timestamp;
@@ -23,9 +24,11 @@ const SHUTDOWN_MAX: Duration = Duration::from_secs(30);
 /// yet. That is not so for a workload's first pod, or for one that fails.
 pub(crate) fn expects_successor(view: &View, selection: Selection<'_>, now: Timestamp) -> bool {
     let is_predecessor = |pod: &Object| selection.contains(pod) && is_replaced(pod);
-    let pods = selection.pods(view).into_iter();
-    let (exiting, staying): (Vec<_>, Vec<_>) = pods.partition(|pod| pod.is_terminating());
-    let has_exiting = exiting.iter().any(|pod| is_predecessor(pod));
+    // A predecessor that has exited is listed for a moment longer, and counts too.
+    let mut listed = view.list(&PODS, Some(selection.namespace));
+    let has_exiting = listed.any(|pod| pod.is_terminating() && is_predecessor(pod));
+    let mut staying = selection.pods(view);
+    staying.retain(|pod| !pod.is_terminating());
     let is_recent = |time: Option<Timestamp>| time.is_some_and(|time| now < time + START_MAX);
     if staying.is_empty() {
         let has_just_left =
@@ -134,5 +137,13 @@ mod tests {
         assert!(!waits(&[set(1), exiting("Job")]));
         assert!(!waits(&[set(1), old(), successor("ImagePullBackOff")]));
         assert!(!waits(&[set(1), successor("ContainerCreating")]));
+    }
+
+    #[test]
+    fn connections_wait_while_the_old_pod_has_exited_but_is_not_removed_yet() {
+        let mut old = exiting("StatefulSet");
+        old["status"]["phase"] = "Succeeded".into();
+        assert!(waits(&[set(1), old.clone()]));
+        assert!(waits(&[set(1), old, successor("ContainerCreating")]));
     }
 }
