@@ -58,7 +58,8 @@ pub(super) fn forward_part(contents: &str) -> Result<Forward, Refusal> {
     let mut has_sql = false;
     let mut undo_heading: Option<&str> = None;
     for original in contents.split_inclusive('\n') {
-        let line = original.trim();
+        // Files that were joined have a byte order mark where each of them began.
+        let line = original.trim_start_matches('\u{feff}').trim();
         match Line::parse(line)? {
             Line::Begins(_) if section.is_none() && has_sql => {
                 return Err(Refusal::OutsideSection(line.to_owned()));
