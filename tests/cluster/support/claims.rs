@@ -14,8 +14,8 @@ pub(crate) const IMAGE: &str = "example.com/notes:1";
 
 pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// The promised time until a replacement serves.
-pub(crate) const FAILOVER: Duration = Duration::from_secs(20);
+/// The promised time until a replacement serves: the patience of 30 seconds, and its start.
+pub(crate) const FAILOVER: Duration = Duration::from_secs(40);
 
 /// When a request is sent again. A request to a lost node may never be answered.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

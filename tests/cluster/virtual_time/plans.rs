@@ -108,7 +108,8 @@ fn a_failed_open_after_the_failover_of_a_replicated_claim_is_shown_and_counted()
     // The guest almost always sleeps, so the first call that fails is an `open`.
     let rarely_appends = guest(&APPENDS.replace("100", "2000"));
     let cluster = Cluster::builder().members(3).image("db:1", rarely_appends);
-    let plan = "partition node/coracle-2 from all others at 0s for 15s";
+    // The partition outlasts the patience.
+    let plan = "partition node/coracle-2 from all others at 0s for 45s";
     let simulation = Simulation::new(cluster, manifest)
         .allow_crashes()
         .check_after("ready", async |_| Ok(()))

@@ -178,7 +178,9 @@ fn status_and_why_show_the_copies_and_name_a_claim_that_has_only_one() {
     let status = a.coracle(&["status"]).ok();
     let risk = "without b: statefulset/photos: Its claim photos is local to that machine.";
     assert!(status.contains(risk), "{status}");
-    assert!(!status.contains("statefulset/notes"), "{status}");
+    assert!(!status.contains("statefulset/notes:"), "{status}");
+    let failover = "replaced after 30s of silence: statefulset/notes";
+    assert!(status.contains(failover), "{status}");
     assert!(!status.contains("lookup threads"), "{status}");
     assert!(status.contains("One copy: default/photos."), "{status}");
     assert!(!status.contains("The cluster survives"), "{status}");

@@ -114,6 +114,7 @@ fn the_first_archive_opens() {
 }
 
 /// Returns a new home with the release's keys, and with its `data` or its `backup`.
+#[expect(clippy::print_stdout, reason = "a failure's output names the archive")]
 fn unpack(release: &str, part: &str) -> Cluster {
     println!("the {part} of {release}");
     let cluster = Cluster::not_started();

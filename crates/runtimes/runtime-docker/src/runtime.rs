@@ -901,13 +901,12 @@ mod tests {
                 created.store(true, Ordering::Relaxed);
                 (201, br#"{"Id":"late","Warnings":[]}"#.to_vec())
             }
-            "GET /networks" => (200, b"[]".to_vec()),
             "POST /networks/create" => (201, br#"{"Id":"bridge","Warning":""}"#.to_vec()),
             "POST /containers/late/start" | "DELETE /containers/late" => (204, Vec::new()),
             "GET /containers/json" if created.load(Ordering::Relaxed) => {
                 (200, br#"[{"Id":"late"}]"#.to_vec())
             }
-            "GET /containers/json" => (200, b"[]".to_vec()),
+            "GET /containers/json" | "GET /networks" => (200, b"[]".to_vec()),
             _ => (404, br#"{"message":"not found"}"#.to_vec()),
         });
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));

@@ -411,6 +411,8 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
         stand-in-controller
           patch Pod/p: FailedUpdate
             holds back event Moving
+        host-path-controller
+          patch ReplicaSet/web: FailedUpdate
         rebalance-controller
           patch Pod/p: the log
             holds back event Moving

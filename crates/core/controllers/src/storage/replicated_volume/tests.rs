@@ -152,7 +152,8 @@ fn a_steady_volume_causes_no_writes() {
 fn the_pod_of_an_unreachable_writer_is_deleted_and_its_replacement_gets_the_next_epoch() {
     let mut h = with_replica("");
     lose_a(&mut h);
-    h.advance(secs(1));
+    // The copies report a silence when it is two seconds old.
+    h.advance(secs(27));
     assert!(has_pod(&h));
     h.advance(secs(1));
     assert!(!has_pod(&h));
