@@ -91,7 +91,8 @@ fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
                 let length = number as usize / 8 % 5;
                 match number % 8 {
                     0 => {
-                        let to = io::SeekFrom::Start(number / 8 % (model.get_ref().len() as u64 + 1));
+                        let to =
+                            io::SeekFrom::Start(number / 8 % (model.get_ref().len() as u64 + 1));
                         file.seek(to)?;
                         model.seek(to)?;
                     }
