@@ -150,7 +150,9 @@ fn a_steady_volume_causes_no_writes() {
 
 #[test]
 fn the_pod_of_an_unreachable_writer_is_deleted_and_its_replacement_gets_the_next_epoch() {
-    let mut h = with_replica("");
+    let mut h = with_replica(
+        r#"spec.tolerations=[{"key":"node.kubernetes.io/unreachable","operator":"Exists","effect":"NoExecute","tolerationSeconds":300}]"#,
+    );
     lose_a(&mut h);
     // The copies report a silence when it is two seconds old.
     h.advance(secs(27));
