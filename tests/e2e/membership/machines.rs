@@ -366,7 +366,7 @@ fn a_voter_that_stays_silent_gives_its_vote_to_a_spare() {
             "node-grace",
             "8s",
             "pod-toleration",
-            "2s",
+            "22s",
             "voter-silence",
             "5s"
         ]

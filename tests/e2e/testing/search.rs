@@ -148,7 +148,7 @@ fn a_program_that_cannot_start_fails_the_search_with_its_output() {
     for (command, expected) in [
         ("./absent", "cannot start ./absent"),
         ("sh broken.sh", "sh exits with 3 before its first request"),
-        ("sh broken.sh {kubeconfig}", "/coracle-kubeconfig-"),
+        ("sh broken.sh {kubeconfig}", "/.kube/config"),
     ] {
         let failed = finish(coracle(&user, &format!("{SEARCH} {command}")));
         assert_eq!(failed.code, Some(2), "{failed:?}");
