@@ -153,6 +153,7 @@ impl Supervisor {
         }
     }
 
+    #[cfg(feature = "client")]
     pub(crate) fn first_panic(&self) -> Option<String> {
         self.0.panic.lock().clone()
     }
