@@ -59,6 +59,12 @@ fn answer(path: &str) -> Result<String, Error> {
                 assert_eq!(found.len(), 1);
             }
         }
+        "/many" => {
+            let before = memory_bytes();
+            let rows = database.execute(page::READ_MANY, &[])?.rows;
+            assert_eq!(rows.len(), page::MANY_ROWS);
+            return Ok((memory_bytes() - before).to_string());
+        }
         _ => {
             let number = REQUESTS.fetch_add(1, Ordering::Relaxed);
             if number.is_multiple_of(page::REQUESTS_PER_INSERT) {
@@ -82,4 +88,8 @@ fn read(database: &Connection, query: &str, key: i64) -> Result<Vec<Order>, Erro
             _ => panic!("an order has three columns"),
         });
     Ok(orders.collect())
+}
+
+fn memory_bytes() -> usize {
+    core::arch::wasm32::memory_size::<0>() << 16
 }

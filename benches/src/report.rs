@@ -161,10 +161,24 @@ fn cpu_in_stat(pid: u32, field: usize) -> anyhow::Result<Duration> {
 
 /// The resident bytes of another process.
 pub(crate) fn process_memory(pid: u32) -> anyhow::Result<u64> {
+    bytes_in_status(pid, "VmRSS:")
+}
+
+/// The most resident bytes that another process has had since [`forget_peak_memory`].
+pub(crate) fn peak_memory(pid: u32) -> anyhow::Result<u64> {
+    bytes_in_status(pid, "VmHWM:")
+}
+
+pub(crate) fn forget_peak_memory(pid: u32) -> anyhow::Result<()> {
+    // proc_pid_clear_refs(5) explains the number.
+    Ok(std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?)
+}
+
+fn bytes_in_status(pid: u32, name: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status
         .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .find_map(|line| line.strip_prefix(name))
         .context("it runs")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }

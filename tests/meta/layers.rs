@@ -462,6 +462,7 @@ const PURE_DEPENDENCIES: &[&str] = &[
     "semver",
     "serde",
     "serde-saphyr",
+    "serde_bytes",
     "serde_json",
     "sha2",
     "slog",

@@ -12,6 +12,10 @@ pub(crate) const SCHEMA: [&str; 3] = [
 pub(crate) const READ_PAGE: &str =
     "SELECT id, item, price FROM orders WHERE customer = ? ORDER BY id";
 pub(crate) const READ_ONE: &str = "SELECT id, item, price FROM orders WHERE id = ?";
+/// Returns each order twice, as three numbers and 88 characters.
+pub(crate) const READ_MANY: &str = "SELECT id, customer, printf('%-88s', item), price
+    FROM orders, (SELECT 1 UNION ALL SELECT 2) WHERE id <= 100000";
+pub(crate) const MANY_ROWS: usize = 200_000;
 pub(crate) const INSERT: &str =
     "INSERT INTO orders (customer, item, price) VALUES (?, 'Nuts, size 8', 12)";
 /// The customer whose page is read, and the one who orders. The page thus stays the same.

@@ -1,6 +1,7 @@
 //! The CPU time of a guest's statements beside `sqlite3`, and of a page from the built-in SQLite
 //! beside axum with rusqlite. The members are the binary in `CORACLE_BENCH_PROGRAM`.
 
+mod memory;
 mod native;
 #[path = "../../guests/orders/page.rs"]
 mod page;
@@ -42,6 +43,7 @@ pub(super) async fn measure(report: &mut Report, module: &Path) -> anyhow::Resul
     let target = Target::AtMost(4.0);
     compare_page(report, "one member", &one, address, &native, page, target).await?;
     compare_statements(report, &one[0], address, &file).await?;
+    memory::measure(report, &one[0], address).await?;
     drop(one);
 
     let three = Node::three(directory.path()).await?;

@@ -278,6 +278,7 @@ impl Schemas {
             "SystemTime" => json!({"type": "string", "format": "date-time"}),
             "Ipv4Addr" => json!({"type": "string", "format": "ipv4"}),
             "Value" => json!({}),
+            "SqlRow" => json!({"type": "array", "items": {}}),
             "bool" => json!({"type": "boolean"}),
             "f64" => json!({"type": "number"}),
             "i32" | "i64" => json!({"type": "integer"}),

@@ -88,7 +88,7 @@ pub(crate) async fn run(sql: Sql) -> Result<()> {
     let results = connection.call(RunSql, &target, &request).await?;
     match sql.output {
         Some(output) => print_documents(output, &[json!(results)]),
-        None => print_results(&results),
+        None => print_results(&results)?,
     }
     Ok(())
 }
@@ -208,7 +208,7 @@ fn read(file: &Path) -> Result<String> {
     text.with_context(|| format!("cannot read {}", file.display()))
 }
 
-fn print_results(response: &SqlResults) {
+fn print_results(response: &SqlResults) -> Result<()> {
     if response.results.is_empty() {
         print_line(&format!(
             "Rows changed by the last INSERT, UPDATE or DELETE: {}",
@@ -221,10 +221,11 @@ fn print_results(response: &SqlResults) {
         }
         let mut rows = vec![result.columns.clone()];
         for row in &result.rows {
-            rows.push(row.iter().map(cell).collect());
+            rows.push(row.values()?.iter().map(cell).collect());
         }
         table(&rows);
     }
+    Ok(())
 }
 
 fn cell(value: &Value) -> String {

@@ -14,8 +14,8 @@ pub mod table;
 pub mod types;
 
 pub use payload::{
-    Binary, BodyError, Content, Fields, Json, Manifest, NoBody, OrDefault, Payload, Pem, RawJson,
-    Wave,
+    Binary, BodyError, Content, Fields, Json, LargeJson, Manifest, NoBody, OrDefault, Payload, Pem,
+    RawJson, Wave,
 };
 pub use route::{Consistency, Found, Operation, PREFIX, Permission, Route, Rules, Slot, find};
 

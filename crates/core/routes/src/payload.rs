@@ -126,6 +126,26 @@ impl<T: Serialize + DeserializeOwned> Payload for Json<T> {
     }
 }
 
+/// Like [`Json`], but the keys are not sorted, because that takes a copy of the whole value.
+#[derive(Debug)]
+pub struct LargeJson<T>(PhantomData<T>);
+
+impl<T: Serialize + DeserializeOwned> Payload for LargeJson<T> {
+    type Value = T;
+
+    fn content() -> Option<Content> {
+        Json::<T>::content()
+    }
+
+    fn encode(value: &T) -> Bytes {
+        serde_json::to_vec(value).expect("a body is JSON").into()
+    }
+
+    fn decode(body: Bytes) -> Result<T, BodyError> {
+        Json::decode(body)
+    }
+}
+
 fn json_content(type_name: &'static str) -> Content {
     Content {
         media_type: JSON,

@@ -7,7 +7,9 @@ use coracle_api::cluster::settings::ClusterSettings;
 use coracle_key_value::VALUE_BYTES_MAX;
 use coracle_why::{Backups, Explanation, Overview, Verdicts};
 
-use crate::payload::{Binary, Fields, Json, Manifest, NoBody, OrDefault, Payload, Pem, Wave};
+use crate::payload::{
+    Binary, Fields, Json, LargeJson, Manifest, NoBody, OrDefault, Payload, Pem, Wave,
+};
 use crate::route::{Consistency, Operation, Permission, Route, Rules, Slot};
 #[allow(clippy::wildcard_imports, reason = "the table names every type")]
 use crate::types::*;
@@ -193,7 +195,7 @@ routes! {
     ///
     /// Each statement is a transaction, unless the text has `BEGIN` and `COMMIT`.
     RunSql: POST "/namespaces/{namespace}/{resource}/{name}/sql"
-        (DatabaseParameters, Json<SqlRequest>) -> Json<SqlResults> {
+        (DatabaseParameters, Json<SqlRequest>) -> LargeJson<SqlResults> {
         permission: Permission::Databases { verb: "update" },
         body_bytes_max: Some(SQL_BYTES_MAX),
         slot: Slot::Stream,

@@ -4,13 +4,13 @@ use std::fmt::Debug;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coracle_api::Uid;
 use serde::{Deserialize, Serialize};
 
 use crate::{Footprint, StoreMishap};
 
-/// A parameter of a statement, or a cell of a row.
+/// A parameter of a statement, or a cell of a row. A result can have millions, so it is kept to three
+/// words.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SqlValue {
     /// `NULL`.
@@ -20,9 +20,9 @@ pub enum SqlValue {
     /// A `REAL`.
     Real(f64),
     /// A `TEXT`. Bytes that are not UTF-8 are read as U+FFFD.
-    Text(String),
+    Text(Box<str>),
     /// A `BLOB`.
-    Blob(Bytes),
+    Blob(#[serde(with = "serde_bytes")] Box<[u8]>),
 }
 
 impl SqlValue {
@@ -43,7 +43,7 @@ pub struct SqlRows {
     /// The names of the columns. A statement that returns no data has none.
     pub columns: Vec<String>,
     /// The rows, each with one value per column.
-    pub rows: Vec<Vec<SqlValue>>,
+    pub rows: Vec<Box<[SqlValue]>>,
 }
 
 /// What a connection's statements have done so far.

@@ -111,7 +111,7 @@ async fn apply(
     migration: Migration,
 ) -> Result<bool, Cause> {
     let position = SqlValue::Integer(position);
-    let name = SqlValue::Text(migration.name);
+    let name = SqlValue::Text(migration.name.into());
     let plain = migration.sql.trim_start_matches(MARK).replace("\r\n", "\n");
     let digest = digest_of(&plain);
     // SQLite changes most things about a table by copying and dropping it. With foreign keys on,
@@ -122,7 +122,7 @@ async fn apply(
     let found = connection
         .execute(FIND.into(), vec![position.clone()])
         .await?;
-    if let Some([known_name, known_digest]) = found.rows.first().map(Vec::as_slice) {
+    if let Some([known_name, known_digest]) = found.rows.first().map(|row| &**row) {
         if *known_name != name {
             return Err(Cause::Reordered(quoted(known_name)));
         }
@@ -152,7 +152,7 @@ async fn apply(
 }
 
 fn digest_of(text: &str) -> SqlValue {
-    SqlValue::Text(hex::encode(Sha256::digest(text)))
+    SqlValue::Text(hex::encode(Sha256::digest(text)).into())
 }
 
 /// Whether a digest is that of the same text with other line ends or with a byte order mark, which

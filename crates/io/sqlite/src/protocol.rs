@@ -174,8 +174,7 @@ impl Frame {
     const PREFIX: usize = size_of::<u32>();
 
     pub(crate) fn new(message: &impl Serialize) -> Self {
-        let mut bytes = vec![0; Self::PREFIX];
-        wire::append(&mut bytes, &(VERSION, message));
+        let mut bytes = wire::encode(&([0_u8; Self::PREFIX], VERSION, message));
         let length = u32::try_from(bytes.len() - Self::PREFIX).unwrap_or(u32::MAX);
         bytes[..Self::PREFIX].copy_from_slice(&length.to_be_bytes());
         Self(bytes)

@@ -54,9 +54,9 @@ enum Value {
     #[component(name = "real")]
     Real(f64),
     #[component(name = "text")]
-    Text(String),
+    Text(Box<str>),
     #[component(name = "blob")]
-    Blob(Vec<u8>),
+    Blob(Box<[u8]>),
     #[component(name = "null")]
     Null,
 }
@@ -67,7 +67,7 @@ impl From<Value> for SqlValue {
             Value::Integer(number) => Self::Integer(number),
             Value::Real(number) => Self::Real(number),
             Value::Text(text) => Self::Text(text),
-            Value::Blob(bytes) => Self::Blob(bytes.into()),
+            Value::Blob(bytes) => Self::Blob(bytes),
             Value::Null => Self::Null,
         }
     }
@@ -79,7 +79,7 @@ impl From<SqlValue> for Value {
             SqlValue::Integer(number) => Self::Integer(number),
             SqlValue::Real(number) => Self::Real(number),
             SqlValue::Text(text) => Self::Text(text),
-            SqlValue::Blob(bytes) => Self::Blob(bytes.into()),
+            SqlValue::Blob(bytes) => Self::Blob(bytes),
             SqlValue::Null => Self::Null,
         }
     }
@@ -88,11 +88,11 @@ impl From<SqlValue> for Value {
 #[derive(ComponentType, Lift, Lower)]
 #[component(record)]
 struct Row {
-    values: Vec<Value>,
+    values: Box<[Value]>,
 }
 
 impl Row {
-    fn new(values: Vec<SqlValue>) -> Self {
+    fn new(values: Box<[SqlValue]>) -> Self {
         Self {
             values: values.into_iter().map(Value::from).collect(),
         }

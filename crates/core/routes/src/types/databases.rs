@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
 
 /// Names a database by its workload or by its claim.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -40,7 +41,28 @@ pub struct SqlResult {
     pub columns: Vec<String>,
     /// The rows. A value is null, a number, a string, or an object whose `blob` has hexadecimal
     /// digits. An infinite number is the string `inf` or `-inf`.
-    pub rows: Vec<Vec<Value>>,
+    pub rows: Vec<SqlRow>,
+}
+
+/// An array of values. It is kept as JSON text, which takes a fraction of their memory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct SqlRow(Box<RawValue>);
+
+impl SqlRow {
+    /// Encodes a row.
+    pub fn new(values: &[Value]) -> Self {
+        Self(to_raw_value(values).expect("values are JSON"))
+    }
+
+    /// Decodes the row.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server has sent something other than an array.
+    pub fn values(&self) -> serde_json::Result<Vec<Value>> {
+        serde_json::from_str(self.0.get())
+    }
 }
 
 /// A value of a row that is a BLOB.

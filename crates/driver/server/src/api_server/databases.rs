@@ -11,7 +11,7 @@ use coracle_api::{ObjectKey, Reason, Request, Response, Status, UserInfo};
 use coracle_node_driver::node::Nodes;
 use coracle_routes::types::{
     AppliedMigrations, Blob, DatabaseParameters, MigrationRequest, SqlRequest, SqlResult,
-    SqlResults,
+    SqlResults, SqlRow,
 };
 use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
@@ -240,12 +240,12 @@ fn to_json(result: SqlRows) -> SqlResult {
         SqlValue::Integer(number) => number.into(),
         SqlValue::Real(number) if number.is_finite() => number.into(),
         SqlValue::Real(number) => number.to_string().into(),
-        SqlValue::Text(text) => text.into(),
+        SqlValue::Text(text) => text.into_string().into(),
         SqlValue::Blob(bytes) => json!(Blob {
             blob: hex::encode(bytes)
         }),
     };
-    let row = |values: Vec<SqlValue>| -> Vec<Value> { values.into_iter().map(cell).collect() };
+    let row = |values: Box<[SqlValue]>| SqlRow::new(&Vec::from_iter(values.into_iter().map(cell)));
     SqlResult {
         columns: result.columns,
         rows: result.rows.into_iter().map(row).collect(),

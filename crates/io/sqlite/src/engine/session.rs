@@ -721,8 +721,8 @@ impl<'a> Results<'a> {
                 self.charge(value.size())?;
                 values.push(value);
             }
-            self.charge(size_of::<Vec<SqlValue>>())?;
-            rows.push(values);
+            self.charge(size_of::<Box<[SqlValue]>>())?;
+            rows.push(values.into());
         }
         drop(cursor);
         let mut columns = Vec::new();
@@ -852,7 +852,7 @@ fn borrowed(value: &SqlValue) -> Box<dyn ToSql + '_> {
         SqlValue::Null => Box::new(Null),
         SqlValue::Integer(number) => Box::new(number),
         SqlValue::Real(number) => Box::new(number),
-        SqlValue::Text(text) => Box::new(text),
+        SqlValue::Text(text) => Box::new(&**text),
         SqlValue::Blob(bytes) => Box::new(&bytes[..]),
     }
 }
@@ -862,7 +862,7 @@ fn owned(value: ValueRef<'_>) -> SqlValue {
         ValueRef::Null => SqlValue::Null,
         ValueRef::Integer(number) => SqlValue::Integer(number),
         ValueRef::Real(number) => SqlValue::Real(number),
-        ValueRef::Text(bytes) => SqlValue::Text(String::from_utf8_lossy(bytes).into_owned()),
-        ValueRef::Blob(bytes) => SqlValue::Blob(Bytes::copy_from_slice(bytes)),
+        ValueRef::Text(bytes) => SqlValue::Text(String::from_utf8_lossy(bytes).into()),
+        ValueRef::Blob(bytes) => SqlValue::Blob(bytes.into()),
     }
 }

@@ -113,7 +113,7 @@ fn text(reply: Reply) -> String {
     };
     let cell = |value: SqlValue| match value {
         SqlValue::Integer(number) => number.to_string(),
-        SqlValue::Text(text) => text,
+        SqlValue::Text(text) => text.into(),
         other => format!("{other:?}"),
     };
     match results {
@@ -144,7 +144,24 @@ fn values_of_every_type_come_back_unchanged() {
     };
     let result = ran.result.unwrap().remove(0);
     assert_eq!(result.columns[0], "a");
-    assert_eq!(result.rows, [values.to_vec()]);
+    assert_eq!(result.rows, [values.into()]);
+}
+
+#[test]
+fn rows_have_the_encoding_that_earlier_members_read() {
+    let row = [
+        SqlValue::Null,
+        SqlValue::Integer(-1),
+        SqlValue::Text("a".into()),
+        SqlValue::Blob([200].into()),
+    ];
+    let result = coracle_runtime::SqlRows {
+        columns: Vec::new(),
+        rows: vec![row.into()],
+    };
+    let bytes = [0, 1, 4, 0, 1, 1, 3, 1, b'a', 4, 1, 200];
+    assert_eq!(coracle_base::wire::encode(&result), bytes);
+    assert_eq!(coracle_base::wire::decode(&bytes), Ok(result));
 }
 
 #[test]
