@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use coracle_base::{Collect as _, OrderBy as _};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::cluster::ports::ClosedPort;
 use crate::{Object, ObjectKey, Revision, Uid};
@@ -21,6 +22,8 @@ pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// The IngressClass annotation that lists, separated by commas, the hosts that all namespaces may
 /// use. An entry is a host, a wildcard, or `*` for all hosts.
 pub const SHARED_HOSTS: &str = "coracle.dev/shared-hosts";
+/// The name of the store's index of Ingresses by [`index_values`].
+pub const HOST_INDEX: &str = "ingressHost";
 
 /// What a member's Ingress controller serves now. Its Events cannot show the current state, because
 /// an Event may expire while its problem lasts, or remain after the problem is fixed.
@@ -96,13 +99,67 @@ struct Meta {
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
     ingress_class_name: Option<String>,
+    default_backend: Option<IgnoredAny>,
     rules: Option<Vec<Rule>>,
+    tls: Option<Vec<Tls>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Rule {
     host: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Tls {
+    hosts: Option<Vec<String>>,
+}
+
+impl Claim {
+    /// The host of each rule, which is empty if the rule has none.
+    pub fn hosts(&self) -> impl Iterator<Item = &str> {
+        let rules = self.spec.rules.iter().flatten();
+        rules.map(|rule| rule.host.as_deref().unwrap_or_default())
+    }
+
+    /// Whether a rule names a wildcard.
+    pub fn has_wildcard(&self) -> bool {
+        self.hosts().any(|host| host.starts_with('*'))
+    }
+
+    /// The hosts for which an older Ingress would take precedence, with its rules or with its
+    /// certificate. The empty host stands for rules without a host, and for the default backend.
+    pub fn contested_hosts(&self) -> impl Iterator<Item = &str> {
+        let tls = self.spec.tls.iter().flatten();
+        let certified = tls.flat_map(|tls| tls.hosts.iter().flatten());
+        self.hosts()
+            .chain(certified.map(String::as_str))
+            .chain(self.spec.default_backend.map(|_| ""))
+    }
+}
+
+/// Returns the values under which [`HOST_INDEX`] has an Ingress of any class: each host of its
+/// rules, and that host's domain, as in `.example.com`.
+pub fn index_values(ingress: &Object) -> BTreeSet<String> {
+    let claim: Claim = serde_json::from_slice(ingress.body()).unwrap_or_default();
+    let values = claim.hosts().flat_map(|host| [host, domain_of(host)]);
+    let values = values.filter(|value| !value.is_empty());
+    values.map(str::to_owned).collect_set()
+}
+
+/// Returns the values of [`HOST_INDEX`] that find every Ingress that can keep a namespace from
+/// claiming a host.
+pub fn rival_index_values(host: &str) -> Vec<String> {
+    if host.starts_with('*') {
+        vec![domain_of(host).to_owned()]
+    } else {
+        wildcard_of(host).into_iter().chain([host.into()]).collect()
+    }
+}
+
+fn domain_of(host: &str) -> &str {
+    host.find('.').map_or("", |dot| &host[dot..])
 }
 
 /// The Ingresses that Coracle serves, and the owners of their hosts.
@@ -115,8 +172,9 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Computes the owners from all IngressClasses and Ingresses. `decode` may use a cache. Also
-    /// returns the served Ingresses, oldest first.
+    /// Computes the owners from all IngressClasses, and from all Ingresses or those that
+    /// [`rival_index_values`] finds for the hosts in question. `decode` may use a cache. Also returns
+    /// the served Ingresses, oldest first.
     pub fn of<'a>(
         classes: impl Iterator<Item = &'a Arc<Object>>,
         ingresses: impl Iterator<Item = &'a Arc<Object>>,
@@ -159,15 +217,9 @@ impl Hosts {
     /// Returns the hosts in an Ingress's rules, or none if another controller serves it. A rule
     /// without a host claims nothing.
     pub fn claimed_by<'a>(&self, claim: &'a Claim) -> BTreeSet<&'a str> {
-        let rules = claim
-            .spec
-            .rules
-            .iter()
-            .flatten()
-            .filter(|_| self.serves(claim));
-        rules
-            .filter_map(|rule| rule.host.as_deref())
-            .filter(|host| !host.is_empty())
+        claim
+            .hosts()
+            .filter(|host| !host.is_empty() && self.serves(claim))
             .collect_set()
     }
 

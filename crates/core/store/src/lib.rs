@@ -2,7 +2,8 @@
 //! snapshots, and the [`View`] for readers.
 //!
 //! Applying an entry never reads a clock, randomness or configuration. Times, IDs and addresses are
-//! part of the entry. The store knows about metadata and attributes, but never about a kind's spec.
+//! part of the entry. The store knows about metadata and attributes, and leaves a kind's spec to
+//! `coracle-api`.
 
 mod apply;
 mod cache;

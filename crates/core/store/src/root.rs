@@ -6,6 +6,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use coracle_api::ingress::{self, HOST_INDEX};
 use coracle_api::{GroupResource, Object, ObjectKey, Revision, Uid};
 use imbl::{OrdMap, OrdSet};
 
@@ -416,13 +417,7 @@ impl Table {
             self.count += 1;
         }
         for index in &mut self.attributes {
-            let value = value_of(object, &index.attribute);
-            match old.as_ref().map(|old| value_of(old, &index.attribute)) {
-                Some(same) if same == value => continue,
-                Some(other) => index.remove(other, key),
-                None => {}
-            }
-            index.insert(value, key);
+            index.replace(key, old.as_deref(), Some(object));
         }
         old
     }
@@ -435,7 +430,7 @@ impl Table {
         }
         self.count -= 1;
         for index in &mut self.attributes {
-            index.remove(value_of(&old, &index.attribute), key);
+            index.replace(key, Some(&old), None);
         }
         Some(old)
     }
@@ -461,6 +456,31 @@ fn value_of<'a>(object: &'a Object, attribute: &str) -> &'a str {
 }
 
 impl AttributeIndex {
+    /// Moves a key from the values of an object's old state to those of its new one.
+    fn replace(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
+        // This is the only index in which an object has several values.
+        if *self.attribute == *HOST_INDEX {
+            let [old, new] = [old, new].map(|it| it.map_or_default(ingress::index_values));
+            for value in old.difference(&new) {
+                self.remove(value, key);
+            }
+            for value in new.difference(&old) {
+                self.insert(value, key);
+            }
+            return;
+        }
+        let [old, new] = [old, new].map(|it| it.map(|it| value_of(it, &self.attribute)));
+        if old == new {
+            return;
+        }
+        if let Some(value) = old {
+            self.remove(value, key);
+        }
+        if let Some(value) = new {
+            self.insert(value, key);
+        }
+    }
+
     /// Adds a key under a value. The key must not be there yet.
     fn insert(&mut self, value: &str, key: &ObjectKey) {
         let value = ValueKey::copied(value);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::ingress::HOST_INDEX;
 use coracle_api::storage::attribute;
 use coracle_api::{Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
@@ -56,6 +57,8 @@ impl Default for StoreOptions {
                 ("pods".into(), "status.podIP".into()),
                 // Every reconcile of a Deployment looks for ReplicaSets to adopt.
                 ("replicasets.apps".into(), ORPHANED_IN.into()),
+                // Every write of an Ingress looks for the owners of its hosts.
+                ("ingresses.networking.k8s.io".into(), HOST_INDEX.into()),
                 ("persistentvolumes".into(), attribute::CLAIM.into()),
                 ("persistentvolumes".into(), attribute::NODE.into()),
                 ("persistentvolumeclaims".into(), attribute::VOLUME.into()),

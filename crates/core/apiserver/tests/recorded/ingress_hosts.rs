@@ -83,6 +83,39 @@ fn another_namespace_gets_a_host_neither_by_a_new_ingress_nor_by_a_change_of_an_
 }
 
 #[test]
+fn a_change_frees_only_the_hosts_that_it_removes() {
+    let mut server = server();
+    let list = |hosts: [&str; 2]| json!({"spec": {"rules": hosts.map(|it| json!({"host": it}))}});
+    let shop = format!("{SHOP}/shop");
+    for hosts in [["a.test", "b.test"], ["b.test", "c.test"]] {
+        assert_eq!(server.merge(&shop, list(hosts)).status, 200);
+    }
+    for (host, code) in [
+        ("*.test", 403),
+        ("b.test", 403),
+        ("c.test", 403),
+        ("a.test", 201),
+    ] {
+        let response = server.send(Method::Post, OTHER, ingress("new", "ours", host));
+        assert_eq!(response.status, code, "{host}");
+    }
+}
+
+#[test]
+fn admission_decodes_no_ingress_of_another_host() {
+    let mut server = server();
+    let mut create = |path, number: usize| {
+        let host = format!("h{number}.example");
+        server.ok(Method::Post, path, ingress(&host, "ours", &host));
+        server.view().cache_bytes()
+    };
+    let cached = create(SHOP, 0);
+    for number in 1..20 {
+        assert_eq!(create([SHOP, OTHER][number % 2], number), cached);
+    }
+}
+
+#[test]
 fn a_host_is_free_once_it_is_shared_or_its_ingress_is_gone() {
     let mut server = server();
     let shared = json!({"metadata": {"annotations": {SHARED_HOSTS: "shop.example"}}});

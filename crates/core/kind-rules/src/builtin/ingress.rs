@@ -5,11 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_api::Status;
-use coracle_api::ingress::{CLASS_ANNOTATION, Claim, Hosts, host_is_taken, wildcard_of};
+use coracle_api::ingress::{
+    CLASS_ANNOTATION, Claim, HOST_INDEX, Hosts, host_is_taken, rival_index_values, wildcard_of,
+};
 use coracle_api::json::{items, object_mut, set, text};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES};
 use coracle_api::well_known::DEFAULT_INGRESS_CLASS_ANNOTATION;
-use coracle_base::Now;
+use coracle_base::{Collect as _, Now};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
@@ -135,16 +137,26 @@ impl Strategy for IngressStrategy {
 /// Ingress, so updating an old one could otherwise take over the host.
 fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Result<(), Status> {
     let view = context.view;
-    let (hosts, served) = Hosts::of(
-        view.list(&INGRESS_CLASSES, None),
-        view.list(&INGRESSES, None),
-        |one| view.decode(one),
-    );
     let [new, old] = [object, old].map(|value| Claim::deserialize(value).unwrap_or_default());
     let metadata = &object["metadata"];
+    let namespace = text(metadata, "namespace");
+    let values = new.hosts().flat_map(rival_index_values).collect_set();
+    let rivals = || {
+        let values = values.iter();
+        values.flat_map(|value| view.indexed(&INGRESSES, HOST_INDEX, value))
+    };
+    // Many Ingresses of one namespace may share a host, and none of them needs to be decoded.
+    if rivals().all(|rival| *rival.key().namespace == *namespace) {
+        return Ok(());
+    }
+    let rivals = rivals().map(|rival| (rival.key(), rival)).collect_map();
+    let (hosts, served) = Hosts::of(
+        view.list(&INGRESS_CLASSES, None),
+        rivals.into_values(),
+        |one| view.decode(one),
+    );
     // Only newly added hosts are checked, so an existing conflict does not block other updates.
     let added = &hosts.claimed_by(&new) - &hosts.claimed_by(&old);
-    let namespace = text(metadata, "namespace");
     // A new wildcard that covers another namespace's host would lock that namespace out of its own
     // domain.
     let is_new_wildcard =
