@@ -6,24 +6,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_api::cluster::fake_node::is_fake;
 use coracle_api::cluster::ports::ClosedPort;
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::ingress::{ControllerState, Fault, Listener};
+use coracle_api::json::items;
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, NODES, SECRETS, SERVICES};
 use coracle_api::typed::Node;
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_base::Collect as _;
 use coracle_store::View;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
+use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
@@ -53,6 +56,13 @@ use routes::Routes;
 
 /// The component that reports the Events.
 const COMPONENT: &str = "ingress-controller";
+/// Building the routes reads every Ingress. So after each build, further changes gather for a
+/// millisecond per this many Ingresses, which is several times as long as the build takes.
+const INGRESSES_PER_PAUSE_MILLI: usize = 10;
+/// The longest such pause, by which a change of the routes may be late.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The number of statuses that are written at once, so that they share the syncs of the log.
+const STATUS_WRITES_MAX: usize = 32;
 
 /// The listening addresses of Ingresses. A protocol without an address is not served.
 #[derive(Clone, Copy, Debug, Default)]
@@ -173,11 +183,19 @@ impl Ingresses {
             let seen = changes(&view);
             let is_leader = *leads.borrow_and_update();
             self.follow(&view, is_leader).await;
+            let pause = pause_after_build(view.count(&INGRESSES, None));
             drop(view);
+            let changed = async {
+                if !pause.is_zero() {
+                    sleep(pause).await;
+                }
+                let changed = views.wake_when(move |view| changes(view) != seen);
+                changed.await.is_ok()
+            };
             let retry = Instant::now() + RETRY_AFTER;
             let is_incomplete = !self.open.values().all(Socket::is_open);
             tokio::select! {
-                changed = views.wake_when(move |view| changes(view) != seen) => if changed.is_err() { return },
+                is_running = changed => if !is_running { return },
                 changed = leads.changed() => if changed.is_err() { return },
                 () = sleep_until(retry), if is_incomplete => {}
                 () = plane.shutdown.cancelled() => return,
@@ -243,8 +261,17 @@ impl Ingresses {
             } else {
                 Vec::new()
             };
-            for key in &ingresses {
-                self.write_status(view, key, &served_at).await;
+            let mut outdated = ingresses;
+            outdated.retain(|key| {
+                let published = view.typed::<Published>(key);
+                published.is_some_and(|it| it.addresses() != served_at)
+            });
+            for keys in outdated.chunks(STATUS_WRITES_MAX) {
+                let mut writes = Vec::new();
+                for key in keys {
+                    writes.push(self.write_status(key, &served_at));
+                }
+                join_all(writes).await;
             }
         }
     }
@@ -326,18 +353,7 @@ impl Ingresses {
     }
 
     /// Writes the addresses at which an Ingress is served to its status.
-    async fn write_status(&self, view: &View, key: &ObjectKey, ingress: &[Value]) {
-        let Some(object) = view.object(key) else {
-            return;
-        };
-        let value = object.value(None);
-        let before = value["status"]["loadBalancer"]["ingress"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
-        if before == ingress {
-            return;
-        }
+    async fn write_status(&self, key: &ObjectKey, ingress: &[Value]) {
         let desired = if ingress.is_empty() {
             Value::Null
         } else {
@@ -354,6 +370,23 @@ impl Ingresses {
             tracing::debug!(%status, ingress = %key, "cannot update the Ingress status");
         }
     }
+}
+
+/// The status of an Ingress.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Published {
+    status: Value,
+}
+
+impl Published {
+    fn addresses(&self) -> &[Value] {
+        items(&self.status["loadBalancer"], "ingress")
+    }
+}
+
+fn pause_after_build(ingresses: usize) -> Duration {
+    Duration::from_millis((ingresses / INGRESSES_PER_PAUSE_MILLI) as u64).min(PAUSE_MAX)
 }
 
 /// Returns the external IPs of the Ready nodes, or their internal IPs if none has one. Workers are
