@@ -1,9 +1,13 @@
 //! The CPU time of `coracle status` and `coracle list` on a large cluster, beside `kubectl get
 //! pods`. It counts the client and the member, which is the binary in `CORACLE_BENCH_PROGRAM`.
+//!
+//! The peak memory of `list` needs GNU time.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use anyhow::ensure;
 use serde_json::{Value, json};
 
 use crate::objects::deployment;
@@ -56,7 +60,22 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         let ratio = ours.div_duration_f64(theirs);
         report.figure(&what, ratio, "times", Target::AtMost(1.5));
     }
+    let peak = peak_of_list(&program, &node)? as f64 / 1e6;
+    report.figure("list: peak memory", peak, "MB", Target::AtMost(32.0));
     Ok(())
+}
+
+/// Returns the most resident bytes that `coracle list` has had.
+fn peak_of_list(program: &Path, node: &Node) -> anyhow::Result<u64> {
+    let file = node.dir.join("peak");
+    let mut timed = program::command("time".as_ref(), &node.dir);
+    timed.args(["-f", "%M", "-o"]).arg(&file);
+    let printed = output(timed.arg(program).arg("list"))?;
+    let ready = format!("{PODS_PER_SERVICE}/{PODS_PER_SERVICE} ready");
+    let lines = printed.lines().filter(|line| line.contains(&ready)).count();
+    ensure!(lines == SERVICES, "`list` printed:\n{printed}");
+    let kibibytes: u64 = std::fs::read_to_string(file)?.trim().parse()?;
+    Ok(kibibytes << 10)
 }
 
 fn cost(node: &Node, command: &mut Command) -> anyhow::Result<Duration> {

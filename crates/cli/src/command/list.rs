@@ -1,10 +1,13 @@
 //! `coracle list`: prints one line per workload, healthy or not.
+//!
+//! It reads the objects a page at a time, and keeps only what the lines need.
 
 use std::collections::BTreeMap;
 
 use anyhow::Result;
 use clap::Args;
-use coracle_api::typed::{AnyObject, CronJob, Job, ObjectList, Pod, Service, Workload};
+use coracle_api::LabelSelector;
+use coracle_api::typed::{AnyObject, CronJob, Job, Pod, Service, Workload};
 use coracle_routes::table::ListVerdicts;
 use coracle_routes::types::StatusParameters;
 use coracle_why::{ObjectVerdict, Verdict};
@@ -48,37 +51,29 @@ pub(crate) async fn run(list: List) -> Result<()> {
     } else {
         list.namespace.on(&connection)
     };
-    let services = connection.get(&collection("Service", namespace)?).await?;
+    let services = Services::read(&connection, namespace).await?;
     let verdicts = verdicts(&connection, namespace).await;
     let cluster = crate::address::of(&connection).await;
     let host = cluster.address.as_ref().or(cluster.name.as_ref());
     let host = host.map_or(connection.host(), String::as_str);
     let mut causes = Vec::new();
     let mut rows = vec![["NAMESPACE", "NAME", "STATUS", "ADDRESS", "IMAGE"].map(str::to_owned)];
-    let verdict_of = |object: &Value| {
-        let uid = AnyObject(object).metadata().uid();
-        verdicts.iter().find(|found| found.uid == uid)
-    };
-    let index = ServiceIndex::new(ObjectList(&services).items());
+    let verdict_of = |uid: &str| verdicts.iter().find(|found| found.uid == uid);
     for kind in KINDS {
-        for object in &workloads(&connection, kind, namespace).await? {
+        let add_row = |object: &Value| {
             let metadata = AnyObject(object).metadata();
             let pod = pod_of(kind, object);
-            let mut selecting = index.selecting(metadata.namespace(), pod).into_iter();
-            let addresses: Vec<String> = selecting
-                .clone()
-                .flat_map(Service::outside_ports)
-                .map(|port| format!("{host}:{port}"))
-                .collect();
+            let exposing = services.exposing(metadata.namespace(), pod);
+            let ports = exposing.iter().flat_map(|service| &service.ports);
+            let addresses: Vec<String> = ports.map(|port| format!("{host}:{port}")).collect();
             let containers = pod.spec().containers();
             let images: Vec<String> = containers.map(|one| one.image().to_owned()).collect();
             let name = format!("{}/{}", kind.to_lowercase(), metadata.name());
-            let has_failing_address = |service: Service<'_>| {
-                !service.outside_ports().is_empty()
-                    && verdict_of(service.json()).is_some_and(|it| it.verdict == Verdict::Failing)
+            let is_failing = |service: &&Exposed| {
+                verdict_of(&service.uid).is_some_and(|it| it.verdict == Verdict::Failing)
             };
-            let verdict = match verdict_of(object) {
-                None if kind != "Job" && selecting.any(has_failing_address) => ", unreachable",
+            let verdict = match verdict_of(metadata.uid()) {
+                None if kind != "Job" && exposing.iter().any(is_failing) => ", unreachable",
                 None => "",
                 Some(found) if found.verdict == Verdict::Waiting => ", waiting",
                 Some(found) => {
@@ -94,31 +89,29 @@ pub(crate) async fn run(list: List) -> Result<()> {
                 cell(&addresses),
                 cell(&images),
             ]);
-        }
+        };
+        for_each_workload(&connection, kind, namespace, add_row).await?;
     }
-    // A workload can be healthy while its Service or Ingress does not reach it. The list is of use
-    // to somebody who may not read Ingresses.
-    let ingresses = connection.get(&collection("Ingress", namespace)?).await;
-    let ingresses = ingresses.unwrap_or_default();
-    let services = ObjectList(&services)
-        .items()
-        .iter()
-        .map(|it| ("service", it));
-    let ingresses = ObjectList(&ingresses)
-        .items()
-        .iter()
-        .map(|it| ("ingress", it));
-    for (kind, object) in services.chain(ingresses) {
-        let metadata = AnyObject(object).metadata();
-        if let Some(found) = verdict_of(object)
+    // A workload can be healthy while its Service or Ingress does not reach it.
+    let mut add_cause = |kind: &str, object: &Identity| {
+        if let Some(found) = verdict_of(&object.uid)
             && found.verdict != Verdict::Waiting
             && causes.iter().all(|(_, cause)| **cause != found.cause)
         {
-            let name = metadata.name();
-            let scope = connection.namespace_flag(metadata.namespace());
-            causes.push((format!("{kind}/{name}{scope}"), &found.cause));
+            let scope = connection.namespace_flag(&object.namespace);
+            causes.push((format!("{kind}/{}{scope}", object.name), &found.cause));
         }
+    };
+    for service in &services.all {
+        add_cause("service", service);
     }
+    let add_ingress = |ingress: WithMetadata<Identity>| {
+        add_cause("ingress", &ingress.metadata);
+        Ok(())
+    };
+    let ingresses = collection("Ingress", namespace)?;
+    // The list is of use to somebody who may not read Ingresses.
+    let _ = connection.list(&ingresses, add_ingress).await;
     if rows.len() > 1 {
         table(&rows);
     } else if list.all_namespaces {
@@ -137,17 +130,27 @@ pub(crate) async fn run(list: List) -> Result<()> {
     Ok(())
 }
 
-/// Returns the objects of a kind that belong to no workload with a line of its own. Only these are
+/// An object of which only some metadata is parsed.
+#[derive(Deserialize)]
+struct WithMetadata<T> {
+    metadata: T,
+}
+
+#[derive(Deserialize)]
+struct Identity {
+    uid: String,
+    namespace: String,
+    name: String,
+}
+
+/// Visits the objects of a kind that belong to no workload with a line of its own. Only these are
 /// parsed in full, because most pods are not among them.
-async fn workloads(connection: &Connection, kind: &str, namespace: &str) -> Result<Vec<Value>> {
-    #[derive(Deserialize)]
-    struct Items {
-        items: Vec<Box<RawValue>>,
-    }
-    #[derive(Deserialize)]
-    struct Item {
-        metadata: Owners,
-    }
+async fn for_each_workload(
+    connection: &Connection,
+    kind: &str,
+    namespace: &str,
+    mut visit: impl FnMut(&Value),
+) -> Result<()> {
     #[derive(Deserialize)]
     struct Owners {
         #[serde(default, rename = "ownerReferences")]
@@ -158,50 +161,86 @@ async fn workloads(connection: &Connection, kind: &str, namespace: &str) -> Resu
         kind: String,
     }
 
-    let list: Items = connection.read(&collection(kind, namespace)?).await?;
-    let mut workloads = Vec::new();
-    for text in list.items {
-        let item: Item = serde_json::from_str(text.get())?;
+    let take = |text: Box<RawValue>| {
+        let item: WithMetadata<Owners> = serde_json::from_str(text.get())?;
         let mut owners = item.metadata.owners.iter();
         if !owners.any(|owner| KINDS.contains(&owner.kind.as_str())) {
-            workloads.push(serde_json::from_str(text.get())?);
+            visit(&serde_json::from_str(text.get())?);
         }
+        Ok(())
+    };
+    connection.list(&collection(kind, namespace)?, take).await
+}
+
+/// What the list needs to know about the Services.
+#[derive(Default)]
+struct Services {
+    all: Vec<Identity>,
+    exposed: Vec<Exposed>,
+    /// The positions in `exposed`, by the namespace and one entry of the selector. A pod is thus
+    /// not compared with every Service.
+    by_label: BTreeMap<[String; 3], Vec<usize>>,
+}
+
+/// A Service that selects pods, and has ports for clients outside the cluster.
+struct Exposed {
+    uid: String,
+    selector: LabelSelector,
+    ports: Vec<i64>,
+}
+
+impl Services {
+    async fn read(connection: &Connection, namespace: &str) -> Result<Self> {
+        let mut services = Self::default();
+        let take = |text: Box<RawValue>| services.add(&serde_json::from_str(text.get())?);
+        let collection = collection("Service", namespace)?;
+        connection.list(&collection, take).await?;
+        Ok(services)
     }
-    Ok(workloads)
-}
 
-/// Finds the Services that select a pod, without comparing it with all of them.
-struct ServiceIndex<'a> {
-    services: &'a [Value],
-    /// The positions of the Services, by their namespace and one entry of their selector.
-    by_label: BTreeMap<[&'a str; 3], Vec<usize>>,
-}
-
-impl<'a> ServiceIndex<'a> {
-    fn new(services: &'a [Value]) -> Self {
-        let mut by_label = BTreeMap::<_, Vec<usize>>::new();
-        for (position, service) in services.iter().map(Service).enumerate() {
-            let namespace = service.metadata().namespace();
+    fn add(&mut self, object: &Value) -> Result<()> {
+        let identity = Identity::deserialize(&object["metadata"])?;
+        let service = Service(object);
+        let ports = service.outside_ports();
+        if !ports.is_empty()
+            && let Some(selector) = service.pod_selector()
+        {
             let entries = service.spec().selector().entries();
-            let labels = entries.map(|(key, value)| [namespace, key, value]);
+            let labels = entries.map(|(key, value)| label(&identity.namespace, key, value));
             // Any one entry will do, so avoid those that many selectors share.
-            let rarest = labels.min_by_key(|label| by_label.get(label).map_or(0, Vec::len));
-            if let Some(label) = rarest {
-                by_label.entry(label).or_default().push(position);
-            }
+            let rarest = labels.min_by_key(|label| self.by_label.get(label).map_or(0, Vec::len));
+            let positions = self.by_label.entry(rarest.unwrap_or_default()).or_default();
+            positions.push(self.exposed.len());
+            self.exposed.push(Exposed {
+                uid: identity.uid.clone(),
+                selector,
+                ports,
+            });
         }
-        Self { services, by_label }
+        self.all.push(identity);
+        Ok(())
     }
 
-    fn selecting(&self, namespace: &str, pod: Pod<'_>) -> Vec<Service<'a>> {
-        let by_label: &BTreeMap<[&str; 3], Vec<usize>> = &self.by_label;
-        let labels = pod.metadata().labels().entries();
-        let found = labels.filter_map(|(key, value)| by_label.get(&[namespace, key, value]));
+    /// Returns the Services through which clients outside the cluster reach a pod.
+    fn exposing(&self, namespace: &str, pod: Pod<'_>) -> Vec<&Exposed> {
+        let entries = pod.metadata().labels().entries();
+        let labels: BTreeMap<String, String> = entries
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .collect();
+        let found = labels
+            .iter()
+            .filter_map(|(key, value)| self.by_label.get(&label(namespace, key, value)));
         let mut positions: Vec<usize> = found.flatten().copied().collect();
         positions.sort_unstable();
-        let candidates = positions.into_iter().map(|it| Service(&self.services[it]));
-        candidates.filter(|service| service.selects(pod)).collect()
+        let candidates = positions.into_iter().map(|it| &self.exposed[it]);
+        candidates
+            .filter(|service| service.selector.matches(&labels))
+            .collect()
     }
+}
+
+fn label(namespace: &str, key: &str, value: &str) -> [String; 3] {
+    [namespace, key, value].map(str::to_owned)
 }
 
 /// Returns the verdicts of `coracle why` that are not `Healthy`, and says if some may be missing.

@@ -10,12 +10,14 @@ use std::time::Duration;
 pub use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::Status;
+use coracle_api::json::text;
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_routes::{Operation, Payload};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER};
 use http::{Method, Request, Response};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tower::util::BoxCloneSyncService;
@@ -25,6 +27,8 @@ pub const JSON: &str = "application/json";
 /// The maximum number of attempts while the response is a 429 with `Retry-After`.
 const TRIES_MAX: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The number of objects in a page of a list, as in kubectl.
+const PAGE_OBJECTS: usize = 500;
 
 /// The decoded request body of an operation.
 pub type RequestOf<O> = <<O as Operation>::Request as Payload>::Value;
@@ -148,6 +152,31 @@ impl<E: From<Error>> Client<E> {
     pub async fn read<T: DeserializeOwned>(&self, target: &str) -> Result<T, E> {
         let response = self.submit(get(target)?).await?;
         serde_json::from_slice(response.body()).map_err(|error| unfit::<T>(target, &error).into())
+    }
+
+    /// Passes each object of a collection to `take`, and holds only one page of them at a time.
+    /// `collection` is a target without a query.
+    pub async fn list<T: DeserializeOwned>(
+        &self,
+        collection: &str,
+        mut take: impl FnMut(T) -> Result<(), E>,
+    ) -> Result<(), E> {
+        #[derive(Deserialize)]
+        struct Page<T> {
+            metadata: Value,
+            items: Vec<T>,
+        }
+
+        let first = format!("{collection}?limit={PAGE_OBJECTS}");
+        let mut target = first.clone();
+        loop {
+            let page: Page<T> = self.read(&target).await?;
+            page.items.into_iter().try_for_each(&mut take)?;
+            match text(&page.metadata, "continue") {
+                "" => return Ok(()),
+                token => target = format!("{first}&continue={}", encode(token)),
+            }
+        }
     }
 
     /// Calls a route of Coracle's own API.
@@ -275,4 +304,32 @@ pub fn unfit<T>(target: &str, error: &serde_json::Error) -> Error {
     let wanted = std::any::type_name::<T>();
     let message = format!("the response to GET {target} does not fit {wanted}: {error}");
     Error::new(ErrorKind::Invalid, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_list_follows_its_continue_tokens() {
+        let server = tower::service_fn(|request: Request<Body>| {
+            let page = match request.uri().query().unwrap() {
+                "limit=500" => json!({"metadata": {"continue": "a+b"}, "items": [1, 2]}),
+                "limit=500&continue=a%2Bb" => json!({"metadata": {}, "items": [3]}),
+                other => panic!("unexpected query {other}"),
+            };
+            std::future::ready(Ok(Response::new(Body::from(page.to_string()))))
+        });
+        let client: Client = Client::new(server, 1024);
+        let mut items = Vec::new();
+        let take = |item: u8| {
+            items.push(item);
+            Ok(())
+        };
+        client.list("/pods", take).now_or_never().unwrap().unwrap();
+        assert_eq!(items, [1, 2, 3]);
+    }
 }

@@ -2,19 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api::codec::percent;
-use coracle_api::json::text;
 use coracle_api::resources::{NAMESPACES, PODS, SERVICE_ACCOUNTS};
 use coracle_api::typed::{AnyObject, ObjectList, PersistentVolumeClaim};
 use coracle_api::{GroupResource, ObjectKey, Registry};
 use coracle_base::Timestamp;
+use coracle_client::encode;
 use coracle_engine::recovery::namespace::objects::{self, title};
 use coracle_engine::recovery::namespace::{Plan, PresentValue, SavedObject};
 use coracle_key_value::StoredValue;
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_routes::table::{GetValue, ListImages, ListKeptVersions};
 use coracle_routes::types::{KeyParameters, NewerFiles, RestoredNamespace};
-use http::Method;
 use serde_json::Value;
 
 use super::{DELETION_WAIT, Target};
@@ -22,9 +20,6 @@ use crate::read::namespace::SavedNamespace;
 use crate::restore::claim::{is_bound, volume_path};
 use crate::restore::{failed, unless_absent};
 use crate::with_causes;
-
-/// The objects in one page of a list, as kubectl asks for them.
-const PAGE_OBJECTS: usize = 500;
 
 impl Target<'_> {
     pub(super) fn path(self, object: &SavedObject) -> String {
@@ -188,27 +183,14 @@ impl Target<'_> {
         let registry = Registry::builtin();
         let resource = registry.by_group_resource(kind).expect("it is built in");
         let mut objects = Vec::new();
-        let mut query = format!("?limit={PAGE_OBJECTS}");
-        loop {
-            let path = resource.path(namespace, "");
-            let page = self
-                .client
-                .json_with_query(Method::GET, &path, &query, &Value::Null)
-                .await?;
-            objects.extend(ObjectList(&page).items().iter().map(|value| SavedObject {
-                resource: resource.clone(),
-                value: value.clone(),
-            }));
-            match text(&page["metadata"], "continue") {
-                "" => return Ok(objects),
-                next => {
-                    query = format!(
-                        "?limit={PAGE_OBJECTS}&continue={}",
-                        percent::encode(next, "")
-                    );
-                }
-            }
-        }
+        let take = |value| {
+            let resource = resource.clone();
+            objects.push(SavedObject { resource, value });
+            Ok(())
+        };
+        let collection = encode(&resource.path(namespace, ""));
+        self.client.api().list(&collection, take).await?;
+        Ok(objects)
     }
 
     pub(super) async fn compare_workloads(self, plan: &mut Plan) -> ClusterResult<()> {
