@@ -440,6 +440,7 @@ impl Process {
                 is_envtest: self.settings.substitute.is_some(),
                 requests: PriorityLevels::new(&self.settings.limits),
                 watches: http::WatchPacer::default(),
+                surveys: http::Surveys::default(),
                 image_uploads: http::upload_slots(&self.nodes.budgets),
                 backup_upload: tokio::sync::Mutex::default(),
                 undos: coracle_backup::restore::KeptUndos::default(),

@@ -55,12 +55,14 @@ mod restore;
 mod routes;
 mod server;
 mod stall;
+mod surveys;
 mod tunnel;
 pub mod upload;
 mod watch;
 pub mod websocket;
 
 pub use server::{Access, HttpServer};
+pub use surveys::Surveys;
 
 pub use upload::upload_slots;
 pub use watch::pacer::WatchPacer;

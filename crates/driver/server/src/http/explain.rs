@@ -57,21 +57,22 @@ pub(super) async fn status(
     server: &Arc<HttpServer>,
     request: &Request,
     scope: StatusParameters,
-) -> Overview {
+) -> Result<Overview, Status> {
     let caller = Caller::new(server, request).await;
-    caller.status(&scope.namespace).await
+    caller.status(scope.namespace).await
 }
 
 pub(super) async fn verdicts(
     server: &Arc<HttpServer>,
     request: &Request,
     scope: StatusParameters,
-) -> Verdicts {
+) -> Result<Verdicts, Status> {
     let caller = Caller::new(server, request).await;
     let members = caller.members().await;
-    caller.with_view(members.as_ref(), &[], |authorized| {
+    let verdicts = caller.survey(members, move |authorized| {
         coracle_why::verdicts(authorized, &scope.namespace)
-    })
+    });
+    verdicts.await
 }
 
 pub(super) async fn stop_risks(
@@ -106,18 +107,19 @@ pub(super) async fn stop_risks(
     })
 }
 
-struct Caller<'a> {
-    server: &'a Arc<HttpServer>,
+#[derive(Clone)]
+struct Caller {
+    server: Arc<HttpServer>,
     view: View,
     /// Whether the view has every acknowledged write.
     is_current: bool,
     /// The lag of replicated volumes, once it has been asked for.
     lags: Lags,
-    request: &'a Request,
+    request: Request,
 }
 
-impl<'a> Caller<'a> {
-    async fn new(server: &'a Arc<HttpServer>, request: &'a Request) -> Self {
+impl Caller {
+    async fn new(server: &Arc<HttpServer>, request: &Request) -> Self {
         let is_current = matches!(timeout(WAIT, server.replica.read()).await, Ok(Ok(())));
         let view = if is_current {
             server.replica.view()
@@ -125,11 +127,11 @@ impl<'a> Caller<'a> {
             server.replica.last_view()
         };
         Self {
-            server,
+            server: Arc::clone(server),
             view,
             is_current,
             lags: Lags::new(),
-            request,
+            request: request.clone(),
         }
     }
 
@@ -167,6 +169,18 @@ impl<'a> Caller<'a> {
         with_view(&view.with_lags(&self.lags).with_listeners(listeners))
     }
 
+    /// Like [`Self::with_view`], for work that grows with the cluster.
+    async fn survey<T: Send + 'static>(
+        &self,
+        members: Option<Members>,
+        survey: impl FnOnce(&AuthorizedView<'_>) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let caller = self.clone();
+        let work = move || caller.with_view(members.as_ref(), &[], survey);
+        let surveys = &self.server.access.surveys;
+        surveys.run(&self.request.user, work).await
+    }
+
     /// Asks the copies of replicated volumes for their lag, if the caller may.
     async fn lags(&self) -> Lags {
         let mut lags = Lags::new();
@@ -198,10 +212,10 @@ impl<'a> Caller<'a> {
         Some(self.server.probe_members().await)
     }
 
-    async fn status(&self, namespace: &str) -> Overview {
+    async fn status(&self, namespace: String) -> Result<Overview, Status> {
         // Both may wait for the same silent machine.
-        let (members, volumes) = join(self.members(), self.volumes(namespace)).await;
-        let server = self.server;
+        let (members, volumes) = join(self.members(), self.volumes(&namespace)).await;
+        let server = &self.server;
         let mut observed = Observations {
             address: server.api.cluster_address(),
             machine: None,
@@ -213,17 +227,18 @@ impl<'a> Caller<'a> {
             observed.machine = Some(server.machine_facts());
             self.observe_backups(&mut observed);
         }
-        let members = members.as_ref();
-        let mut overview = self.with_view(members, &[], |authorized| {
-            coracle_why::overview(authorized, namespace, observed)
+        let overview = self.survey(members.clone(), move |authorized| {
+            coracle_why::overview(authorized, &namespace, observed)
         });
+        let mut overview = overview.await?;
+        let members = members.as_ref();
         let unhealthy = overview
             .pods
             .iter_mut()
             .flat_map(|pods| &mut pods.unhealthy);
         let quoting: Vec<_> = unhealthy.map(|pod| self.quote(members, pod)).collect();
         futures_util::future::join_all(quoting).await;
-        overview
+        Ok(overview)
     }
 
     fn observe_backups(&self, observed: &mut Observations) {
@@ -351,7 +366,7 @@ impl<'a> Caller<'a> {
         let request = request
             .extension(Trusted(self.request.user.clone()))
             .body(Body::empty());
-        let Ok(response) = router(Arc::clone(self.server))
+        let Ok(response) = router(Arc::clone(&self.server))
             .oneshot(request.map_err(|_| LogError::InvalidName)?)
             .await;
         match response.status().as_u16() {

@@ -297,9 +297,9 @@ impl<'a> Incoming<'a> {
             RouteId::Delete => Box::pin(self.manifest(Verb::Delete, bytes, body, turn)).await?,
             RouteId::Wait => Box::pin(self.manifest(Verb::Wait, bytes, body, turn)).await?,
 
-            RouteId::GetStatus => self.get_status().await,
+            RouteId::GetStatus => self.get_status().await?,
             RouteId::Explain => self.explain().await?,
-            RouteId::ListVerdicts => self.list_verdicts().await,
+            RouteId::ListVerdicts => self.list_verdicts().await?,
             RouteId::GetAddress => self.get_address(),
             RouteId::TrustNetwork => self.trust_network()?,
             RouteId::ListPorts => self.list_ports(),

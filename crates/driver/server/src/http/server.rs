@@ -43,6 +43,7 @@ pub struct Access {
     /// The limits on requests.
     pub requests: PriorityLevels,
     pub watches: super::WatchPacer,
+    pub surveys: super::Surveys,
     /// Limits the number of WebAssembly images in memory, which are too large for
     /// [`crate::limits::Limits::body_bytes`].
     pub image_uploads: coracle_runtime::budget::Budget,

@@ -11,9 +11,9 @@ use super::{Incoming, Outcome, reply};
 use crate::http::explain;
 
 impl Incoming<'_> {
-    pub(super) async fn get_status(&self) -> Response<Body> {
+    pub(super) async fn get_status(&self) -> Outcome {
         let status = explain::status(self.server, &self.request, self.parameters(GetStatus));
-        reply(GetStatus, &Box::pin(status).await)
+        Ok(reply(GetStatus, &Box::pin(status).await?))
     }
 
     pub(super) async fn explain(&self) -> Outcome {
@@ -21,10 +21,10 @@ impl Incoming<'_> {
         Ok(reply(Explain, &Box::pin(explanation).await?))
     }
 
-    pub(super) async fn list_verdicts(&self) -> Response<Body> {
+    pub(super) async fn list_verdicts(&self) -> Outcome {
         let scope = self.parameters(ListVerdicts);
         let verdicts = explain::verdicts(self.server, &self.request, scope);
-        reply(ListVerdicts, &Box::pin(verdicts).await)
+        Ok(reply(ListVerdicts, &Box::pin(verdicts).await?))
     }
 
     pub(super) fn get_address(&self) -> Response<Body> {
