@@ -7,6 +7,7 @@ use coracle_member::member_set::MemberSet;
 use coracle_server::http::HttpServer;
 
 mod admin;
+mod batches;
 mod control_loop;
 mod dashboard;
 mod isolation;

@@ -138,6 +138,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "coracle-manifest",
         &[
             "api",
+            "apiserver",
             "base",
             "client",
             "os",

@@ -168,7 +168,7 @@ async fn a_manifest_holds_no_slot_while_its_objects_are_rate_limited() {
         .unwrap();
     let secret =
         |number| format!("---\n{{apiVersion: v1, kind: Secret, metadata: {{name: s{number}}}}}\n");
-    let body = Body::from((0..5).map(secret).collect::<String>());
+    let body = Body::from((0..10).map(secret).collect::<String>());
     let mut request = http::Request::post("/coracle/v1/apply").body(body).unwrap();
     let began = cluster.now();
     request

@@ -15,7 +15,7 @@ pub(crate) mod webhooks;
 use coracle_api::manifest::Stage;
 use coracle_api::{GroupResource, Status, resources};
 use coracle_kind_rules::plugins::Plugin;
-use coracle_store::Derived;
+use coracle_store::{Derived, View};
 use serde_json::Value;
 
 pub(crate) use self::attributes::Attributes;
@@ -23,7 +23,7 @@ pub(crate) use self::connect::connect;
 pub(crate) use self::reinvocation::Reinvocation;
 use crate::context::Context;
 pub(crate) use crate::matching::Operation;
-use crate::matching::index::{Index, Sources};
+use crate::matching::index::{AdmissionIndex, Index, Sources};
 use crate::request::SERVER;
 
 /// The API group of the kinds that configure admission.
@@ -57,6 +57,17 @@ const VALIDATORS: &[(GroupResource, Validator)] = &[
         resources::VALIDATING_WEBHOOK_CONFIGURATIONS,
         webhooks::validate,
     ),
+];
+
+const MUTATING_SOURCES: Sources = [
+    &resources::MUTATING_ADMISSION_POLICIES,
+    &resources::MUTATING_ADMISSION_POLICY_BINDINGS,
+    &resources::MUTATING_WEBHOOK_CONFIGURATIONS,
+];
+const VALIDATING_SOURCES: Sources = [
+    &resources::VALIDATING_ADMISSION_POLICIES,
+    &resources::VALIDATING_ADMISSION_POLICY_BINDINGS,
+    &resources::VALIDATING_WEBHOOK_CONFIGURATIONS,
 ];
 
 /// The admission plugin that runs each step of the chains.
@@ -106,30 +117,20 @@ fn is_exempt(context: &Context<'_>) -> bool {
 
 /// Whether any step may change the objects of this request.
 pub(crate) fn mutates(context: &Context<'_>, operation: Operation) -> bool {
-    const SOURCES: Sources = [
-        &resources::MUTATING_ADMISSION_POLICIES,
-        &resources::MUTATING_ADMISSION_POLICY_BINDINGS,
-        &resources::MUTATING_WEBHOOK_CONFIGURATIONS,
-    ];
     may_match(
         context,
         &context.options.admission.mutating,
-        SOURCES,
+        MUTATING_SOURCES,
         operation,
     )
 }
 
 /// Whether any step may reject this request after validation.
 fn validates(context: &Context<'_>, operation: Operation) -> bool {
-    const SOURCES: Sources = [
-        &resources::VALIDATING_ADMISSION_POLICIES,
-        &resources::VALIDATING_ADMISSION_POLICY_BINDINGS,
-        &resources::VALIDATING_WEBHOOK_CONFIGURATIONS,
-    ];
     may_match(
         context,
         &context.options.admission.validating,
-        SOURCES,
+        VALIDATING_SOURCES,
         operation,
     )
 }
@@ -137,6 +138,19 @@ fn validates(context: &Context<'_>, operation: Operation) -> bool {
 /// Whether any step of either chain may see this request.
 pub(crate) fn may_see(context: &Context<'_>, operation: Operation) -> bool {
     mutates(context, operation) || validates(context, operation)
+}
+
+/// Whether any step of either chain may see some request for a resource.
+pub(crate) fn may_see_resource(
+    indexes: &AdmissionIndex,
+    view: &View,
+    resource: &GroupResource,
+) -> bool {
+    let names = |index: &Derived<Index, 3>, sources| {
+        let index = index.of(view, sources, || Index::of(view, sources));
+        index.entries(&resource.resource).next().is_some()
+    };
+    names(&indexes.mutating, MUTATING_SOURCES) || names(&indexes.validating, VALIDATING_SOURCES)
 }
 
 fn may_match(

@@ -172,8 +172,19 @@ pub fn check(
     namespace: &str,
     priority: Priority,
 ) -> Result<(), QuotaExceeded> {
+    check_after(options, view, namespace, priority, 0)
+}
+
+/// Like [`check`], as if the namespace had grown by `growth` bytes.
+pub(crate) fn check_after(
+    options: &ServerOptions,
+    view: &View,
+    namespace: &str,
+    priority: Priority,
+    growth: usize,
+) -> Result<(), QuotaExceeded> {
     let is_full = |used: usize, quota: u64| {
-        used as u64 >= quota.saturating_add(quota / RESERVE_PARTS * priority as u64)
+        (used + growth) as u64 >= quota.saturating_add(quota / RESERVE_PARTS * priority as u64)
     };
     let used = view.size(None);
     let quota = of(options, view);

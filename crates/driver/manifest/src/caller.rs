@@ -1,12 +1,14 @@
 //! Sends requests on a user's behalf. Each goes through the member's router, so it is authorized,
 //! queued, audited and counted like the user's own.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::cluster::ports::Listeners;
 use coracle_api::{ObjectKey, Status};
+use coracle_apiserver::ServerOptions;
 use coracle_client::{Client, JSON, encode, get, request};
 use coracle_member_handle::lost_containers::LostContainers;
 use coracle_os::watch;
@@ -41,6 +43,9 @@ pub struct Caller {
     pub extensions: http::Extensions,
     /// The impersonation and user agent headers.
     pub headers: http::HeaderMap,
+    pub server_options: Arc<ServerOptions>,
+    /// How many requests may be in flight without running into the user's limits.
+    pub requests_max: usize,
 }
 
 /// Follows a member's state. It has no router, so a program that only waits links no HTTP route.

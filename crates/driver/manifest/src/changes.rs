@@ -61,6 +61,7 @@ impl Changes {
             self.count += 1;
             self.kinds.insert(item.entry.kind.clone());
         }
+        self.released.extend(item.released.iter().cloned());
         // A rejected namespace or CRD counts too, so that its objects do not all report the same
         // mistake.
         if item.applied.outcome != ApplyOutcome::Unchanged {
@@ -68,14 +69,6 @@ impl Changes {
             if item.entry.is_namespace() && item.applied.outcome != ApplyOutcome::Configured {
                 self.new_namespaces.insert(item.entry.name.clone());
             }
-        }
-    }
-
-    /// Records what an update changed.
-    pub(super) fn note_update(&mut self, entry: &Entry, before: &Value, after: &Value) {
-        if is_service(entry) {
-            self.released
-                .extend(allocations(before).difference(&allocations(after)).cloned());
         }
     }
 
@@ -130,6 +123,15 @@ impl Changes {
 
     fn has(&self, kinds: &[&str]) -> bool {
         kinds.iter().any(|kind| self.kinds.contains(*kind))
+    }
+}
+
+/// Returns the node ports and the address that an update takes from a Service.
+pub(super) fn released(entry: &Entry, before: &Value, after: &Value) -> BTreeSet<String> {
+    if is_service(entry) {
+        &allocations(before) - &allocations(after)
+    } else {
+        BTreeSet::new()
     }
 }
 

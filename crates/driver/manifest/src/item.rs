@@ -1,5 +1,7 @@
 //! The state of one object during a call, from the dry run to the end of the wait.
 
+use std::collections::BTreeSet;
+
 use coracle_api::{ObjectKey, Revision};
 use coracle_base::OrderBy as _;
 use serde_json::Value;
@@ -39,6 +41,10 @@ pub(super) struct Item<'a> {
     pub(super) written: Option<Written>,
     /// Why the last attempt failed.
     pub(super) failure_kind: Option<FailureKind>,
+    /// The API server's warnings, until the pass has decided which of them to report.
+    pub(super) server_warnings: Vec<String>,
+    /// The node ports and addresses that the update of a Service has released.
+    pub(super) released: BTreeSet<String>,
 }
 
 /// An object in the store after its request.
@@ -98,6 +104,8 @@ impl<'a> Item<'a> {
             existed: false,
             written: None,
             failure_kind: None,
+            server_warnings: Vec::new(),
+            released: BTreeSet::new(),
         }
     }
 
@@ -144,6 +152,11 @@ impl<'a> Item<'a> {
 
     pub(super) fn is_refused(&self) -> bool {
         self.failure_kind.is_some()
+    }
+
+    /// Returns whether the API server could not take the request.
+    pub(super) fn is_unavailable(&self) -> bool {
+        self.failure_kind == Some(FailureKind::Unavailable)
     }
 
     /// Returns whether the request changed the object, or would have if it were not a dry run.

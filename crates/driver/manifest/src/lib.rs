@@ -81,6 +81,8 @@ pub struct Entry {
     pub json: Bytes,
     /// For a CustomResourceDefinition, the group and the kind that it defines.
     pub(crate) defines: Option<(String, String)>,
+    /// Whether the object states a `uid` or a `resourceVersion`, as an exported one does.
+    has_precondition: bool,
     /// Whether Helm would create the object only for a deletion, a rollback or a test.
     pub is_later_hook: bool,
     pub warnings: Vec<String>,
@@ -385,6 +387,8 @@ impl Entry {
             });
         let hooks = text(&object["metadata"]["annotations"], "helm.sh/hook");
         let is_later_hook = hooks.split(',').all(|it| LATER_HOOKS.contains(&it.trim()));
+        let is_stated = |field| !object["metadata"][field].is_null();
+        let has_precondition = is_stated("uid") || is_stated("resourceVersion");
         let json = object.to_string().into();
         Ok(Self {
             version,
@@ -393,6 +397,7 @@ impl Entry {
             name,
             json,
             defines,
+            has_precondition,
             is_later_hook,
             warnings: Vec::new(),
             origin,

@@ -1,22 +1,28 @@
 //! One pass over the objects of a call, either as a dry run or as real writes.
+//!
+//! Consecutive objects whose order cannot matter are sent together, as a batch. Their results are
+//! always recorded in the order of the items.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+use std::{mem, slice};
 
 use bytes::Bytes;
 use coracle_api::codec::percent;
 use coracle_api::json::{self, text};
 use coracle_api::manifest::{ASSUME_NAMESPACE, REPLACE_KUBECTL, REPORT_STAGE, Stage};
 use coracle_api::{ObjectKey, Revision, Status};
+use coracle_apiserver::IndependentWrites;
 use coracle_base::Collect as _;
 use coracle_store::View;
+use futures_util::future::join_all;
 use http::Method;
 use serde_json::{Value, json};
 
 use super::Entry;
 use super::apply_set::ApplySet;
 use super::caller::{CallResponse, Caller, Interrupted};
-use super::changes::Changes;
+use super::changes::{Changes, released};
 use super::item::{Action, Identity, Item, Written};
 use super::options::{ApplyOptions, DEFAULT_MANAGER};
 use super::refusal::{FailureKind, Refusal, invalid_field, name_invalid_value};
@@ -28,6 +34,8 @@ mod replace;
 /// The maximum number of write attempts per object. Each round resolves one more level of objects
 /// that are listed before their dependencies.
 const ROUNDS_MAX: usize = 5;
+/// The maximum number of objects in flight. They share read barriers and the syncs of the log.
+const BATCH_MAX: usize = 32;
 /// The maximum number of API server warnings kept per pass.
 const WARNINGS_MAX: usize = 200;
 /// How long the controller may take to accept or reject the names of a CRD.
@@ -42,6 +50,9 @@ pub(super) struct Pass<'a> {
     /// Whether to fill [`Applied::object`](super::report::Applied::object).
     keeps_objects: bool,
     is_check: bool,
+    /// Whether a request has succeeded, so that the member's view has every write from before the
+    /// pass.
+    is_view_current: bool,
     changes: Changes,
     discovery: Discovery,
     warnings: usize,
@@ -60,6 +71,7 @@ impl<'a> Pass<'a> {
             set,
             keeps_objects: false,
             is_check: false,
+            is_view_current: false,
             changes: Changes::default(),
             discovery: Discovery::default(),
             warnings: 0,
@@ -80,15 +92,23 @@ impl<'a> Pass<'a> {
         self.is_check = true;
         let possible = Changes::at_most(items);
         let mut permanent_failures = 0;
-        for item in &mut *items {
-            self.attempt(item).await;
-            if self.changes.are_blocked_by(item) && possible.are_blocked_by(item) {
-                permanent_failures += 1;
-            }
-            if permanent_failures == FAILURES_MAX
-                || item.failure_kind == Some(FailureKind::Unavailable)
-            {
-                break;
+        let mut checked = 0;
+        'batches: while checked < items.len() {
+            let results = self.send_batch(&mut items[checked..]).await;
+            let sent = checked + results.len();
+            for result in results {
+                let item = &mut items[checked];
+                checked += 1;
+                self.record(item, result);
+                if self.changes.are_blocked_by(item) && possible.are_blocked_by(item) {
+                    permanent_failures += 1;
+                }
+                if permanent_failures == FAILURES_MAX || item.is_unavailable() {
+                    for unchecked in &mut items[checked..sent] {
+                        unchecked.reset(self.options);
+                    }
+                    break 'batches;
+                }
             }
         }
         // Excuse rejections only now, because the object that resolves one may come later in the
@@ -104,37 +124,119 @@ impl<'a> Pass<'a> {
     /// Writes every item. Like kubectl, it continues after a rejection. It then retries rejected
     /// items for as long as other items keep changing.
     pub(super) async fn write(mut self, items: &mut [Item<'_>]) {
-        let superseded = superseded(items, self.options);
         // For each item, the number of changes before its last attempt.
-        let mut attempted: Vec<Option<usize>> = vec![None; items.len()];
-        for _ in 0..ROUNDS_MAX {
+        let mut attempted = vec![0; items.len()];
+        let mut next = 0;
+        while next < items.len() {
+            let Some(count) = self
+                .write_batch(&mut items[next..], &mut attempted[next..])
+                .await
+            else {
+                return;
+            };
+            next += count;
+        }
+        let superseded = superseded(items, self.options);
+        for _ in 1..ROUNDS_MAX {
+            // The last round may have added kinds, so forget what discovery found.
+            self.discovery = Discovery::default();
+            self.refusals = 0;
             for (index, item) in items.iter_mut().enumerate() {
                 let may_pass =
                     item.failure_kind.is_some_and(FailureKind::is_retryable) && !superseded[index];
                 // A retry can only succeed if something has changed since the last attempt.
-                if attempted[index]
-                    .is_some_and(|changes| !may_pass || changes == self.changes.count)
-                {
+                if !may_pass || attempted[index] == self.changes.count {
                     continue;
                 }
-                attempted[index] = Some(self.changes.count);
-                self.attempt(item).await;
-                if item.failure_kind == Some(FailureKind::Unavailable) {
+                let retry = self.write_batch(slice::from_mut(item), &mut attempted[index..]);
+                if retry.await.is_none() {
                     return;
                 }
             }
-            // This round may have added kinds, so forget what discovery found.
-            self.discovery = Discovery::default();
-            self.refusals = 0;
         }
     }
 
-    async fn attempt(&mut self, item: &mut Item<'_>) {
-        // A request may complete without ever yielding, and thousands of them must not hog the
-        // thread.
-        tokio::task::coop::consume_budget().await;
-        item.reset(self.options);
-        if let Err(mut refusal) = self.send(item).await {
+    /// Writes the first batch of `items`, and notes the number of changes before each of its items
+    /// in `attempted`. Returns its length, or `None` if the API server is unavailable.
+    async fn write_batch(
+        &mut self,
+        items: &mut [Item<'_>],
+        attempted: &mut [usize],
+    ) -> Option<usize> {
+        let results = self.send_batch(items).await;
+        let count = results.len();
+        for (index, result) in results.into_iter().enumerate() {
+            attempted[index] = self.changes.count;
+            self.record(&mut items[index], result);
+        }
+        (!items[..count].iter().any(Item::is_unavailable)).then_some(count)
+    }
+
+    /// Returns how many of the first items may be in flight together, which is at least one.
+    fn batch_len(&self, items: &[Item<'_>]) -> usize {
+        let view = self.caller.view();
+        let registry = view.registry();
+        let mut writes = IndependentWrites::new(&self.caller.server_options, &view);
+        let joins = |item: &&Item<'_>| {
+            let entry = item.entry;
+            let version = &entry.version;
+            let resource = registry.by_gvk(&version.group, &version.version, &entry.kind);
+            item.action == Action::Apply
+                && resource.is_some_and(|resource| {
+                    let namespace = self.options.namespace_of(entry);
+                    let resource = resource.group_resource.clone();
+                    writes.add(
+                        ObjectKey::new(resource, namespace, &entry.name),
+                        &entry.json,
+                    )
+                })
+        };
+        let candidates = items.iter().take(BATCH_MAX.min(self.caller.requests_max));
+        candidates.take_while(joins).count().max(1)
+    }
+
+    /// Sends the first batch of `items`, and returns a result for each item in it.
+    async fn send_batch(&mut self, items: &mut [Item<'_>]) -> Vec<Result<(), Refusal>> {
+        // A stale view may lack a quota or a webhook.
+        let count = if self.is_view_current {
+            self.batch_len(items)
+        } else {
+            1
+        };
+        let mut prepared = Vec::with_capacity(count);
+        let mut last = None;
+        for item in &mut items[..count] {
+            // A request may complete without ever yielding, and thousands of them must not hog the
+            // thread.
+            tokio::task::coop::consume_budget().await;
+            item.reset(self.options);
+            match self.prepare(item).await {
+                Ok(Some(served)) => prepared.push((item, served)),
+                // An item that is not sent ends the batch, because it may end the pass.
+                Ok(None) => last = Some(self.without_resource(item)),
+                Err(refusal) => last = Some(Err(refusal)),
+            }
+            if last.is_some() {
+                break;
+            }
+        }
+        let mut sending = Vec::with_capacity(count);
+        for (item, served) in prepared {
+            sending.push(self.send(item, served));
+        }
+        let mut results = join_all(sending).await;
+        results.extend(last);
+        results
+    }
+
+    fn record(&mut self, item: &mut Item<'_>, result: Result<(), Refusal>) {
+        let warnings = mem::take(&mut item.server_warnings);
+        for warning in warnings.iter().take(WARNINGS_MAX - self.warnings) {
+            item.warn(warning);
+            self.warnings += 1;
+        }
+        self.is_view_current |= item.written.is_some();
+        if let Err(mut refusal) = result {
             self.refusals += 1;
             if self.refusals > FAILURES_MAX {
                 refusal.shorten();
@@ -144,21 +246,34 @@ impl<'a> Pass<'a> {
         self.changes.note(item);
     }
 
-    async fn send(&mut self, item: &mut Item<'_>) -> Result<(), Refusal> {
+    /// Finds an item's resource and namespace, and records them in the set that it joins. Returns
+    /// `None` if its kind is not served.
+    async fn prepare(&mut self, item: &mut Item<'_>) -> Result<Option<Served>, Refusal> {
         let entry = item.entry;
         let served = self
             .discovery
             .resource(self.caller, &entry.version, &entry.kind)
             .await;
         let Some(served) = served.map_err(Refusal::of_aggregated)? else {
-            return self.without_resource(item);
+            return Ok(None);
         };
-        let namespace = if served.is_namespaced {
+        item.applied.namespace = if served.is_namespaced {
             Some(self.namespace(item)?)
         } else {
             None
         };
-        item.applied.namespace.clone_from(&namespace);
+        if let Some(set) = self.set.as_deref_mut()
+            && item.action == Action::Apply
+            && !self.is_check
+        {
+            set.include(self.caller, entry, item.applied.namespace.as_deref())
+                .await?;
+        }
+        Ok(Some(served))
+    }
+
+    async fn send(&self, item: &mut Item<'_>, served: Served) -> Result<(), Refusal> {
+        let entry = item.entry;
         let earlier = self.caller.view().revision();
         let response = match item.action {
             Action::Apply => self.apply(item, &served).await,
@@ -177,10 +292,7 @@ impl<'a> Pass<'a> {
             Err(status) if served.stored.is_none() => return Err(Refusal::of_aggregated(status)),
             Err(status) => return Err(status.into()),
         };
-        for warning in response.warnings.iter().take(WARNINGS_MAX - self.warnings) {
-            item.warn(warning);
-            self.warnings += 1;
-        }
+        item.server_warnings = response.warnings;
 
         let metadata = &response.value["metadata"];
         // An unchanged object keeps its old revision.
@@ -191,9 +303,7 @@ impl<'a> Pass<'a> {
             .as_str()
             .unwrap_or_else(|| text(&response.value["details"], "uid"))
             .to_owned();
-        let key = served
-            .stored
-            .map(|stored| ObjectKey::new(stored, &namespace.unwrap_or_default(), &entry.name));
+        let key = served.key(item.applied.namespace.as_deref(), &entry.name);
         item.written = key.map(|key| Written { key, revision, uid });
         if item.action != Action::Apply {
             return Ok(());
@@ -292,25 +402,28 @@ impl<'a> Pass<'a> {
             .await
     }
 
-    async fn apply(
-        &mut self,
-        item: &mut Item<'_>,
-        served: &Served,
-    ) -> Result<CallResponse, Status> {
+    /// Returns whether a GET would certainly not find an object, and its answer would not change
+    /// the configuration.
+    fn is_new(&self, item: &Item<'_>, served: &Served) -> bool {
+        let key = served.key(item.applied.namespace.as_deref(), &item.entry.name);
+        self.is_view_current
+            && !item.entry.has_precondition
+            && key.is_some_and(|key| self.caller.view().object(&key).is_none())
+    }
+
+    async fn apply(&self, item: &mut Item<'_>, served: &Served) -> Result<CallResponse, Status> {
         let entry = item.entry;
         let namespace = item.applied.namespace.clone();
         let path = served.path(namespace.as_deref(), &entry.name);
-        let found = self.caller.find(&path).await;
+        let found = if self.is_new(item, served) {
+            Ok(None)
+        } else {
+            self.caller.find(&path).await
+        };
         let body = self.configuration(entry, &found)?;
         // Ignore a failed GET, because a caller may be allowed to patch but not to get.
         let before = found.ok().flatten();
         item.existed = before.is_some();
-        if let Some(set) = self.set.as_deref_mut()
-            && !self.is_check
-        {
-            set.include(self.caller, entry, namespace.as_deref())
-                .await?;
-        }
 
         let manager = self
             .options
@@ -351,7 +464,7 @@ impl<'a> Pass<'a> {
         };
 
         if let Some(before) = &before {
-            self.changes.note_update(entry, before, &response.value);
+            item.released = released(entry, before, &response.value);
         }
         item.applied.outcome = match before.map(content) {
             _ if response.code == 201 => ApplyOutcome::Created,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use coracle_api::json::{items, text};
 use coracle_api::name::path_segment_name;
-use coracle_api::{GroupResource, GroupVersion, Resource, Status};
+use coracle_api::{GroupResource, GroupVersion, ObjectKey, Resource, Status};
 use serde_json::Value;
 
 use super::caller::Caller;
@@ -34,6 +34,12 @@ impl Served {
     /// The path of an object, or of the collection if `name` is empty.
     pub(super) fn path(&self, namespace: Option<&str>, name: &str) -> String {
         self.version.path(&self.plural, namespace, name)
+    }
+
+    /// The key of an object in the store, or `None` if an aggregated server has it.
+    pub(super) fn key(&self, namespace: Option<&str>, name: &str) -> Option<ObjectKey> {
+        let namespace = namespace.unwrap_or_default();
+        Some(ObjectKey::new(self.stored.clone()?, namespace, name))
     }
 }
 

@@ -562,6 +562,8 @@ pub fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
         observer: observer(server),
         extensions,
         headers: HeaderMap::new(),
+        server_options: Arc::clone(&server.api.options),
+        requests_max: usize::MAX,
     }
 }
 

@@ -87,6 +87,13 @@ pub enum LimitsError {
 }
 
 impl Limits {
+    /// How many requests one manifest may have in flight. It leaves most slots to the client's
+    /// other requests, and after a 429, the next second's rate lets all of them through.
+    pub(crate) fn requests_per_manifest(&self) -> usize {
+        const PARTS: usize = 4;
+        (self.requests_per_client.min(self.rate_per_client as usize) / PARTS).max(1)
+    }
+
     /// Checks that the limits are usable.
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), LimitsError> {

@@ -72,13 +72,15 @@ impl Index {
         }
     }
 
+    /// The entries whose rules name a resource of this plural name, in any group.
+    pub(crate) fn entries(&self, plural: &str) -> impl Iterator<Item = &Entry> {
+        let named = [plural, "*"].map(|plural| self.0.get(plural));
+        named.into_iter().flatten().flatten()
+    }
+
     /// Whether [`Matcher::may_match`] holds for a webhook, or for a policy and its binding.
     pub(crate) fn may_match(&self, target: Target<'_>, operation: Operation) -> bool {
-        let mut entries = [&*target.path.resource, "*"]
-            .into_iter()
-            .filter_map(|plural| self.0.get(plural))
-            .flatten();
-        entries.any(|entry| {
+        self.entries(&target.path.resource).any(|entry| {
             entry
                 .iter()
                 .all(|matcher| matcher.may_match(target, operation))

@@ -13,6 +13,7 @@ mod extras;
 mod fast_paths;
 mod harness;
 mod hostile;
+mod independent;
 mod ingress_hosts;
 mod invalid;
 mod jobs;

@@ -458,6 +458,7 @@ impl<'a> Incoming<'a> {
                 stall_tracker: Arc::default(),
                 from: *from,
             });
+            caller.requests_max = self.server.access.requests.limits().requests_per_manifest();
         }
         if let Some(credential) = self.credential() {
             caller.extensions.insert(credential.clone());
