@@ -14,9 +14,9 @@
 //!
 //! The part volumes-growth needs 25 GiB of disk space, and runs only when it is named.
 //!
-//! The parts backup, backup-scheduled, overview, wasm-http, wasm-pages, wasm-sqlite, wasm-ingress,
-//! members-writes and volumes (or volumes-idle, volumes-files, volumes-costs, volumes-commits)
-//! measure a given binary, and run only when they are named.
+//! The parts apply, backup, backup-scheduled, overview, wasm-http, wasm-pages, wasm-sqlite,
+//! wasm-ingress, members-writes and volumes (or volumes-idle, volumes-files, volumes-costs,
+//! volumes-commits) measure a given binary, and run only when they are named.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. So does the part dev. The parts envtest and api-requests
@@ -30,8 +30,8 @@ use anyhow::Context as _;
 use coracle_benches::network::tunnel;
 use coracle_benches::peers::{api, envtest};
 use coracle_benches::{
-    Report, backup, calls, client, containers, definitions, dev, jobs, languages, members, mounts,
-    network, overview, plugins, scale, volumes, wasm,
+    Report, apply, backup, calls, client, containers, definitions, dev, jobs, languages, members,
+    mounts, network, overview, plugins, scale, volumes, wasm,
 };
 
 /// The option that names the output of an earlier run.
@@ -156,6 +156,9 @@ fn run(arguments: &[String]) -> anyhow::Result<()> {
         }
         if is_named("api-requests") {
             api::requests(&mut report).await?;
+        }
+        if is_named("apply") {
+            apply::measure(&mut report).await?;
         }
         if is_named("overview") {
             overview::measure(&mut report).await?;

@@ -25,6 +25,8 @@ ROWS = [
     ("its query of one row*", "sqlite3", "bench wasm-sqlite", "1/of one row: CPU time beside sqlite3#"),
     ("coracle status with 10,000 pods*", "kubectl get pods", "bench overview", "1/status: CPU time beside kubectl get pods#"),
     ("coracle list with them*", "kubectl get pods", "bench overview", "1/list: CPU time beside kubectl get pods#"),
+    ("Applying 1,000 ConfigMaps*", "the earlier binary", "bench apply", "1/ConfigMaps: CPU time beside the earlier binary#"),
+    ("Applying 1,000 Ingresses*", "the earlier binary", "bench apply", "1/Ingresses: CPU time beside the earlier binary#"),
     ("requests to a WASI 0.2 service*", "wasmtime serve", "bench wasm-http", "beside wasmtime serve, 0.2#"),
     ("requests to a WASI 0.3 service*", "wasmtime serve", "bench wasm-http", "beside wasmtime serve, 0.3#"),
     ("requests to a WASI 0.2 service*", "native axum", "bench wasm-http", "0.2 beside a native server#"),

@@ -3,6 +3,7 @@
 //! Each module measures one thing and passes the result to the [`Report`], which prints it with its
 //! target. `cluster.rs` runs them.
 
+pub mod apply;
 pub mod backup;
 pub mod calls;
 pub mod client;

@@ -15,6 +15,8 @@ use crate::report::process_cpu;
 
 /// The variable that names the measured binary.
 pub(crate) const MEASURED: &str = "CORACLE_BENCH_PROGRAM";
+/// The variable that names an earlier binary, for the rows that have no other peer.
+pub(crate) const EARLIER: &str = "CORACLE_BENCH_EARLIER";
 const TIMEOUT: Duration = Duration::from_mins(10);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -106,14 +108,17 @@ impl Node {
 
     /// Starts three voters of the measured binary, each on its own address.
     pub(crate) async fn three(dir: &Path) -> anyhow::Result<Vec<Self>> {
-        let program = named(MEASURED)?;
+        Self::three_of(&named(MEASURED)?, dir).await
+    }
+
+    pub(crate) async fn three_of(program: &Path, dir: &Path) -> anyhow::Result<Vec<Self>> {
         let start = async |number: usize, arguments: &[&str]| {
             let name = member_name(number);
             let home = dir.join(&name);
             std::fs::create_dir(&home)?;
             let ip = Ipv4Addr::new(127, 0, 1, 1 + number as u8);
             let arguments = [arguments, &["--name", &name]].concat();
-            Self::start(&program, &home, ip, &arguments).await
+            Self::start(program, &home, ip, &arguments).await
         };
         let mut members = vec![start(0, &["up"]).await?];
         let address = members[0].api.address.to_string();
