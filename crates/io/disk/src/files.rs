@@ -15,6 +15,9 @@ use rustix::fs::FallocateFlags;
 
 use crate::held::check_not_replaced;
 
+#[cfg(target_os = "linux")]
+mod direct;
+
 /// The temporary name of a new file until it is complete and durable.
 pub(crate) const UNFINISHED: &str = "unfinished";
 
@@ -62,6 +65,16 @@ pub(crate) trait File: Read + Write + Seek + Debug + Send {
     /// Reserves disk space for a range, so that writing to it succeeds even on a full disk. A
     /// shorter file is extended with zeros. After an error, part of the range may be reserved.
     fn allocate(&mut self, offset: u64, length: u64) -> io::Result<()>;
+    /// Writes zeros that short writes will replace later.
+    fn write_zeros(&mut self, length: usize) -> io::Result<()> {
+        self.write_all(&vec![0; length])
+    }
+    /// Writes whole pages at the position of a page, without keeping them in the system's cache.
+    /// They still need a sync. Returns `false`, with the position unchanged, if the caller must
+    /// write them in the usual way.
+    fn write_uncached(&mut self, _pages: &[&[u8]]) -> io::Result<bool> {
+        Ok(false)
+    }
     /// Makes the written bytes and the length durable. After an error both are unknown. Another
     /// call may then succeed without writing, because the kernel drops failed writes.
     fn sync(&mut self) -> io::Result<()>;
@@ -183,6 +196,21 @@ impl File for fs::File {
             self,
         )
         .map(drop)
+    }
+
+    /// Linux caches a write in one folio, and each later sync of a part of it walks through all its
+    /// blocks. So this writes short pieces.
+    #[cfg(target_os = "linux")]
+    fn write_zeros(&mut self, length: usize) -> io::Result<()> {
+        const PIECE_BYTES: usize = 32 << 10;
+        let zeros = vec![0; length];
+        let mut pieces = zeros.chunks(PIECE_BYTES);
+        pieces.try_for_each(|piece| self.write_all(piece))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn write_uncached(&mut self, pages: &[&[u8]]) -> io::Result<bool> {
+        direct::write(self, pages)
     }
 
     fn sync(&mut self) -> io::Result<()> {

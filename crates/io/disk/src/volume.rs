@@ -43,8 +43,8 @@ use entry::StoredEntry;
 use index::SavedIndex;
 use journal::{Head, Journal};
 pub use log::CopyLog;
-pub use pages::Slack;
 use pages::{CONTENTS, Pages};
+pub use pages::{Caching, Slack};
 pub use reserve::{LentReserve, Reserve};
 pub use salvage::{Losses, Salvage};
 

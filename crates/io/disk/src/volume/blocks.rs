@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::StoreError;
 use super::index::{Index, SavedIndex};
-use super::pages::{Integrity, Page, Pages, Slack};
+use super::pages::{Caching, Integrity, Page, Pages, Slack};
 use crate::DataDirectory;
 
 #[derive(Debug)]
@@ -191,7 +191,7 @@ impl Blocks {
         let lacking: Vec<&[u8]> = contents
             .filter_map(|(bytes, page)| page.is_none().then_some(bytes))
             .collect();
-        let mut written = match self.pages.write(&lacking) {
+        let mut written = match self.pages.write(&lacking, Caching::Keep) {
             Ok(written) => written.into_iter(),
             Err(error) => {
                 self.pages.release(shared.iter().flatten().copied());

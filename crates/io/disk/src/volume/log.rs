@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_raft::{LogEntry, Restored, WalBatch};
-use coracle_volume::PAGE_BYTES;
 use coracle_volume::copy::page_offsets;
+use coracle_volume::{BLOCK_BYTES, PAGE_BYTES};
 
 use super::entry::{StoredEntries, StoredEntry, is_normal};
-use super::pages::{CONTENTS, Integrity, LoggedEntry, Page, Pages};
+use super::pages::{CONTENTS, Caching, Integrity, LoggedEntry, Page, Pages};
 use super::{StoreError, failed_earlier};
 use crate::wal::{self, CommitError};
 use crate::{DataDirectory, Error, ErrorKind, LogFile};
@@ -30,6 +30,7 @@ pub struct CopyLog {
     pages: Arc<Pages>,
     /// The pages that the durable log names, by the index of their entry.
     named: BTreeMap<u64, Arc<LoggedEntry>>,
+    caching: Caching,
     has_failed: bool,
 }
 
@@ -40,6 +41,7 @@ impl CopyLog {
             directory,
             pages,
             named: BTreeMap::new(),
+            caching: Caching::default(),
             has_failed: false,
         }
     }
@@ -79,6 +81,11 @@ impl CopyLog {
             ..WalBatch::default()
         });
         Ok(())
+    }
+
+    /// Decides whether the long writes of later commits stay in the system's cache.
+    pub fn set_caching(&mut self, caching: Caching) {
+        self.caching = caching;
     }
 
     /// Writes the batches atomically and durably. A checkpoint that a batch names must have been
@@ -142,7 +149,14 @@ impl CopyLog {
         if contents.len() * PAGE_BYTES < PAGED_BYTES_MIN {
             offsets.fill(Vec::new());
         } else {
-            written = self.pages.write(&contents)?.into_iter();
+            // A checkpoint reads the rest of each block that has changed, so scattered pages are
+            // needed again on every copy.
+            let caching = if has_long_writes(&offsets) {
+                self.caching
+            } else {
+                Caching::Keep
+            };
+            written = self.pages.write(&contents, caching)?.into_iter();
             self.pages.sync()?;
         }
         let stored = entries()
@@ -197,6 +211,27 @@ impl CopyLog {
     }
 }
 
+/// Whether the writes that have pages at these offsets of their entries are a block long on average.
+fn has_long_writes(offsets: &[Vec<usize>]) -> bool {
+    let writes = offsets
+        .iter()
+        .flat_map(|offsets| offsets.chunk_by(|one, next| one + PAGE_BYTES == *next));
+    let pages: usize = offsets.iter().map(Vec::len).sum();
+    pages * PAGE_BYTES >= writes.count() * BLOCK_BYTES
+}
+
 fn normal_entries(batch: &WalBatch) -> impl Iterator<Item = &LogEntry> {
     batch.entries.iter().filter(|entry| is_normal(entry))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_pages_are_not_a_long_write_if_headers_separate_them() {
+        let entry = |step: usize| vec![(0..64).map(|page| 20 + page * step).collect()];
+        assert!(has_long_writes(&entry(PAGE_BYTES)));
+        assert!(!has_long_writes(&entry(PAGE_BYTES + 20)));
+    }
 }

@@ -27,6 +27,8 @@ const IDLE_READERS_MAX: usize = 2;
 /// The bytes that may be written without a sync. A large commit syncs the whole file, so it waits
 /// for what a checkpoint has left unsynced.
 const UNSYNCED_BYTES_MAX: usize = 8 << 20;
+/// The shortest run of pages that bypasses the cache. Each such write waits for the disk.
+const UNCACHED_BYTES_MIN: usize = 128 << 10;
 /// The free bytes that the file may always have. The next writes use them, so moving pages to give
 /// them back would be wasted.
 #[cfg(not(test))]
@@ -45,6 +47,15 @@ pub enum Slack {
     Keep,
     /// Pages are moved so that the file shrinks, because the disk is nearly full.
     GiveBack,
+}
+
+/// Whether written pages stay in the system's cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Caching {
+    #[default]
+    Keep,
+    /// Long runs of pages go straight to the disk, because nobody is expected to read them soon.
+    Bypass,
 }
 
 /// Where a page is. Only the last page of a block may be shorter than [`PAGE_BYTES`].
@@ -172,7 +183,11 @@ impl Pages {
     }
 
     /// Writes pages to free slots, and makes the caller their user. Only the last may be short.
-    pub(super) fn write(&self, contents: &[&[u8]]) -> Result<Vec<Page>, StoreError> {
+    pub(super) fn write(
+        &self,
+        contents: &[&[u8]],
+        caching: Caching,
+    ) -> Result<Vec<Page>, StoreError> {
         if contents.is_empty() {
             return Ok(Vec::new());
         }
@@ -184,7 +199,7 @@ impl Pages {
                 checksum: crc32fast::hash(bytes),
             })
             .collect();
-        if let Err(error) = self.write_slots(&pages, contents) {
+        if let Err(error) = self.write_slots(&pages, contents, caching) {
             self.release(pages);
             return Err(error);
         }
@@ -259,17 +274,27 @@ impl Pages {
         Ok(())
     }
 
-    fn write_slots(&self, pages: &[Page], contents: &[&[u8]]) -> Result<(), StoreError> {
+    fn write_slots(
+        &self,
+        pages: &[Page],
+        mut contents: &[&[u8]],
+        caching: Caching,
+    ) -> Result<(), StoreError> {
         let mut writer = self.writer.lock();
         if writer.unsynced_bytes >= UNSYNCED_BYTES_MAX {
             writer.sync()?;
         }
         writer.unsynced_bytes += pages.len() * PAGE_BYTES;
         let file = self.file(&mut writer)?;
-        let mut contents = contents.iter().map(|bytes| IoSlice::new(bytes));
         for run in pages.chunk_by(|page, next| page.precedes(*next)) {
-            let mut slices: Vec<_> = contents.by_ref().take(run.len()).collect();
+            let (own, rest) = contents.split_at(run.len());
+            contents = rest;
             seek(file, run[0].slot)?;
+            let is_long = run.len() * PAGE_BYTES >= UNCACHED_BYTES_MIN;
+            if caching == Caching::Bypass && is_long && file.write_uncached(own)? {
+                continue;
+            }
+            let mut slices: Vec<_> = own.iter().map(|bytes| IoSlice::new(bytes)).collect();
             write_all_vectored(file, &mut slices)?;
         }
         Ok(())

@@ -543,7 +543,7 @@ impl LogFile {
         }
         // Allocate room for the next records now, so that a full disk fails here and the old log
         // stays in use.
-        file.write_all(&vec![0; AHEAD as usize])?;
+        file.write_zeros(AHEAD as usize)?;
         file.allocate(end + AHEAD, self.reserve())?;
         file.sync()?;
         Ok(New {
@@ -587,12 +587,12 @@ impl LogFile {
         let length = (until - from)
             .next_multiple_of(AHEAD)
             .min(self.length - from);
-        let zeros = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
+        let zeros = usize::try_from(length).unwrap_or(usize::MAX);
         let out = self.out()?;
         out.seek(SeekFrom::Start(from))?;
-        out.write_all(&zeros)?;
+        out.write_zeros(zeros)?;
         out.sync()?;
-        self.ahead = from + zeros.len() as u64;
+        self.ahead = from + zeros as u64;
         Ok(())
     }
 
