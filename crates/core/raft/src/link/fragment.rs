@@ -108,11 +108,20 @@ impl Assembler {
 
     /// Adds a fragment, and returns the whole message if this was its last fragment.
     pub fn add(&mut self, fragment: &Fragment) -> Result<Option<Bytes>, InvalidFragment> {
+        self.add_with(fragment, Vec::with_capacity)
+    }
+
+    /// Like [`Self::add`]. `allocate` returns an empty buffer for a message of several fragments.
+    pub fn add_with(
+        &mut self,
+        fragment: &Fragment,
+        allocate: impl FnOnce(usize) -> Vec<u8>,
+    ) -> Result<Option<Bytes>, InvalidFragment> {
         let missing = fragment.bytes.len().saturating_add(fragment.rest);
         let mut message = match self.unfinished.remove(&fragment.lane) {
             Some(message) => message,
             None if fragment.rest == 0 => return Ok(Some(fragment.bytes.clone())),
-            None => self.begin(missing)?,
+            None => self.begin(missing, allocate)?,
         };
         if message.length - message.bytes.len() != missing {
             return Err(InvalidFragment::Mismatched);
@@ -126,7 +135,11 @@ impl Assembler {
         Ok(Some(message.bytes.into()))
     }
 
-    fn begin(&mut self, length: usize) -> Result<Unfinished, InvalidFragment> {
+    fn begin(
+        &mut self,
+        length: usize,
+        allocate: impl FnOnce(usize) -> Vec<u8>,
+    ) -> Result<Unfinished, InvalidFragment> {
         // The minimum length also limits the number of unfinished messages.
         let is_valid = (FRAGMENT_BYTES_MIN..=self.message_bytes_max).contains(&length);
         // An unfinished message is still in the sender's outbox, which holds no more than this.
@@ -134,7 +147,7 @@ impl Assembler {
             return Err(InvalidFragment::Length);
         }
         self.bytes += length;
-        let bytes = Vec::with_capacity(length);
+        let bytes = allocate(length);
         Ok(Unfinished { bytes, length })
     }
 }

@@ -112,7 +112,8 @@ impl VolumeCopy {
         if tail_bytes > memory_bytes / 2 {
             self.discard_tail();
         }
-        if self.buffers.bytes() > memory_bytes / 8 * 7 || self.is_due(self.buffers.expires()) {
+        self.buffers.shrink_to(memory_bytes / 8 * 7);
+        if self.is_due(self.buffers.expires()) {
             self.buffers.clear();
         }
         if self.is_due(self.space_overdue()) {
