@@ -3,7 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::buf::Chain;
+use bytes::{Buf as _, Bytes};
 use coracle_raft::link::Fragment;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,6 +15,15 @@ use crate::network::{GREETING_WAIT, timed_out};
 
 /// The maximum size of a greeting.
 const GREETING_BYTES_MAX: usize = 16 << 10;
+
+/// A frame in two parts. With a single vectored write, a long one can bypass a stream's buffer.
+pub(crate) type Encoded = Chain<Bytes, Bytes>;
+
+/// Returns the frame that holds `head` and then `data`, which is not copied.
+pub(crate) fn encode(head: &[u8], data: Bytes) -> Encoded {
+    let length = (head.len() + data.len()) as u32;
+    Bytes::from([&length.to_be_bytes(), head].concat()).chain(data)
+}
 
 /// Writes a frame without flushing.
 pub async fn write(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
@@ -28,12 +38,7 @@ pub async fn write_fragment(
     stream: &mut (impl AsyncWrite + Unpin),
     fragment: &Fragment,
 ) -> io::Result<()> {
-    let head = fragment.head();
-    let length = (head.len() + fragment.bytes.len()) as u32;
-    let length = length.to_be_bytes();
-    // With a single vectored write, a long fragment can bypass the stream's buffer.
-    let head = Buf::chain(&length[..], &head[..]);
-    let mut frame = Buf::chain(head, &fragment.bytes[..]);
+    let mut frame = encode(&fragment.head(), fragment.bytes.clone());
     stream.write_all_buf(&mut frame).await
 }
 

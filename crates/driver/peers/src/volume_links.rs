@@ -7,6 +7,7 @@
 //! A message is dropped if its link is down or its queue is full, which Raft tolerates.
 
 mod connection;
+mod sender;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -23,6 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 
+use self::sender::Sender;
 use crate::Peers;
 use crate::credentials::VOLUMES;
 use crate::outbox::Outbox;
@@ -42,6 +44,9 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
 pub trait LinkHandler: fmt::Debug + Send + Sync {
     /// Handles a message. A volume's messages keep their order within each kind of [`Traffic`].
     fn received(&self, from: MemberId, volume: &str, message: Bytes);
+
+    /// Returns an empty buffer for a long message of this length, if the member has one.
+    fn buffer(&self, volume: &str, length: usize) -> Option<Vec<u8>>;
 
     /// Reports that a link has come up or gone down.
     fn links_changed(&self);
@@ -77,8 +82,34 @@ impl Drop for Link {
 struct Shared {
     /// `None` while the link is down.
     outbox: Mutex<Option<Outbox>>,
+    /// `None` while there is no connection. It is locked before `outbox`.
+    sender: Mutex<Option<Sender>>,
     /// Signals that there may be something to send.
     queued: Notify,
+}
+
+/// A queued message. Dropping this wakes the link's task, which sends it.
+#[derive(Debug)]
+pub struct Unsent(Option<Arc<Shared>>);
+
+impl Unsent {
+    /// Writes to the connection on this thread, which saves waking the task. This never waits, and
+    /// leaves the task whatever is long or cannot be written at once.
+    pub fn send_directly(mut self) {
+        self.0.take_if(|shared| {
+            let mut locked = shared.sender.try_lock();
+            let sender = locked.as_deref_mut().and_then(Option::as_mut);
+            sender.is_some_and(|sender| sender.try_send(&shared.outbox))
+        });
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        if let Some(shared) = &self.0 {
+            shared.queued.notify_one();
+        }
+    }
 }
 
 impl VolumeLinks {
@@ -113,24 +144,24 @@ impl VolumeLinks {
         }
     }
 
-    /// Queues a message without waiting. Returns `false` if it is certainly lost.
-    pub fn send(&self, to: MemberId, volume: &str, traffic: Traffic, message: Parts) -> bool {
+    /// Queues a message without waiting. Returns `None` if it is certainly lost.
+    pub fn send(
+        &self,
+        to: MemberId,
+        volume: &str,
+        traffic: Traffic,
+        message: Parts,
+    ) -> Option<Unsent> {
         if message.length() > MESSAGE_BYTES_MAX {
-            return false;
+            return None;
         }
-        let links = self.links.read();
-        let Some(link) = links.get(&to) else {
-            return false;
-        };
-        let mut outbox = link.shared.outbox.lock();
-        let is_queued = outbox
-            .as_mut()
-            .is_some_and(|it| it.push(volume, traffic, message));
-        drop(outbox);
-        if is_queued {
-            link.shared.queued.notify_one();
-        }
-        is_queued
+        let shared = Arc::clone(&self.links.read().get(&to)?.shared);
+        let is_queued = shared
+            .outbox
+            .lock()
+            .as_mut()?
+            .push(volume, traffic, message);
+        is_queued.then(|| Unsent(Some(shared)))
     }
 
     /// Returns whether the link to a member is up.

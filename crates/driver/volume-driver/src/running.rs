@@ -7,6 +7,7 @@
 mod account;
 mod disk;
 mod queued;
+mod wakeups;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +23,7 @@ use coracle_base::{Instant, Rng};
 use coracle_disk::volume::{CopyStore, OpenedCopy};
 use coracle_engine::member_controller::PlacedVolume;
 use coracle_member_handle::clock::Clock;
+use coracle_peers::volume_links::Unsent;
 use coracle_raft::MemberId;
 use coracle_raft::link::{Parts, Traffic};
 use coracle_runtime::budget::{Budgets, Guard, Loan, Owner};
@@ -35,6 +37,7 @@ use tokio::sync::{Notify, mpsc};
 
 use self::account::Account;
 use self::disk::DiskWork;
+use self::wakeups::{Response, Wakeups};
 use crate::backend::Session;
 use crate::files::CopyName;
 use crate::status::CopyStatus;
@@ -77,6 +80,8 @@ pub(crate) struct RunningCopy {
     rearm: Notify,
     /// Signals that some work on disk has finished.
     disk_idle: Condvar,
+    /// Signals to an idle commit thread that there is a batch, or that the copy has ended.
+    batch_queued: Condvar,
 }
 
 #[derive(Debug)]
@@ -163,6 +168,7 @@ impl RunningCopy {
             state: Mutex::new(state),
             rearm: Notify::new(),
             disk_idle: Condvar::new(),
+            batch_queued: Condvar::new(),
         });
         copy.host.threads.add(&copy);
         let timer = Arc::clone(&copy).run_timer();
@@ -217,6 +223,11 @@ impl RunningCopy {
         }
     }
 
+    /// See [`VolumeCopy::message_buffer`].
+    pub(crate) fn message_buffer(&self, length: usize) -> Option<Vec<u8>> {
+        self.state.lock().machine.as_mut()?.message_buffer(length)
+    }
+
     /// Handles a message from another member.
     pub(crate) fn receive(self: &Arc<Self>, from: MemberId, bytes: &Bytes) {
         // An empty message says that the sender's copy has ended.
@@ -238,7 +249,13 @@ impl RunningCopy {
                 reachable: true,
             },
         };
-        self.step_locked(&mut state, input);
+        if let Some(machine) = &mut state.machine {
+            machine.reuse_message(self.host.clock.now().mono, bytes);
+        }
+        // This is the links' thread, which sends the responses to several messages together.
+        let wakeups = self.step_locked(&mut state, input);
+        drop(state);
+        drop(wakeups);
     }
 
     pub(crate) fn step(self: &Arc<Self>, input: Input) {
@@ -253,7 +270,9 @@ impl RunningCopy {
         let id = state.last_wait;
         if state.machine.is_some() {
             state.waiters.insert(id, sender);
-            self.step_locked(&mut state, input(id));
+            let wakeups = self.step_locked(&mut state, input(id));
+            drop(state);
+            wakeups.send_directly();
         }
         Request { id, response }
     }
@@ -321,7 +340,11 @@ impl RunningCopy {
     }
 
     pub(crate) fn is_writer(&self) -> bool {
-        self.state.lock().placement.writer == Some(self.name.identity.copy)
+        self.is_writer_in(&self.state.lock().placement)
+    }
+
+    fn is_writer_in(&self, placement: &Placement) -> bool {
+        placement.writer == Some(self.name.identity.copy)
     }
 
     /// Returns the nodes of the other copies whose link is down.
@@ -405,6 +428,7 @@ impl RunningCopy {
             );
         }
         self.rearm.notify_one();
+        self.batch_queued.notify_one();
         self.notify_host();
     }
 
@@ -422,16 +446,17 @@ impl RunningCopy {
         let _ = self.host.wanted.send(key);
     }
 
-    fn step_locked(self: &Arc<Self>, state: &mut State, input: Input) {
+    fn step_locked(self: &Arc<Self>, state: &mut State, input: Input) -> Wakeups {
+        let mut wakeups = Wakeups::default();
         let Some(machine) = &mut state.machine else {
-            return;
+            return wakeups;
         };
         let now = self.host.clock.now();
         machine.allow(state.account.allowance(&self.host.threads.reserve));
         match caught(|| machine.step(now, input)) {
             Ok(outputs) => {
                 for output in outputs {
-                    self.execute(state, output);
+                    self.execute(state, output, &mut wakeups);
                 }
             }
             Err(panic) => self.fail(state, &panic),
@@ -439,21 +464,23 @@ impl RunningCopy {
         state.charge();
         self.start_disk_work(state);
         self.arm(state);
+        wakeups
     }
 
-    fn execute(self: &Arc<Self>, state: &mut State, output: Output) {
+    fn execute(self: &Arc<Self>, state: &mut State, output: Output, wakeups: &mut Wakeups) {
         match output {
             Output::Persist(id, batch) => state.disk.queue_batch(id, batch),
             Output::Task(task) => state.disk.queue_task(task),
-            Output::Send { node, message } => self.send(state, node, message),
+            Output::Send { node, message } => {
+                wakeups.messages.extend(self.send(state, node, message));
+            }
             Output::Report(report) => {
                 state.report = report;
                 self.notify_host();
             }
             Output::Mounted(id, _) | Output::Pinned(id, _) | Output::Done(id, _) => {
                 if let Some(waiter) = state.waiters.remove(&id) {
-                    // The caller of a flush may have stopped waiting.
-                    let _ = waiter.try_send(output);
+                    wakeups.responses.push(Response { waiter, output });
                 }
             }
             Output::Fenced(session) => {
@@ -475,17 +502,14 @@ impl RunningCopy {
         }
     }
 
-    fn send(self: &Arc<Self>, state: &mut State, node: String, message: Message) {
+    fn send(self: &Arc<Self>, state: &mut State, node: String, message: Message) -> Option<Unsent> {
         let links = &self.host.threads.links;
-        let Some(member) = state.members.get(&node).filter(|id| links.is_up(**id)) else {
-            return;
-        };
+        let member = *state.members.get(&node).filter(|id| links.is_up(**id))?;
         let traffic = message.traffic();
-        let bytes = queued::charge(&self.host.queued, traffic, message.encode());
-        if bytes.is_some_and(|bytes| links.send(*member, self.name.uid.as_str(), traffic, bytes))
-            || !state.congested.insert(node.clone())
-        {
-            return;
+        let unsent = queued::charge(&self.host.queued, traffic, message.encode())
+            .and_then(|bytes| links.send(member, self.name.uid.as_str(), traffic, bytes));
+        if unsent.is_some() || !state.congested.insert(node.clone()) {
+            return unsent;
         }
         // An idle group has no heartbeats that would make up for the lost message.
         let copy = Arc::clone(self);
@@ -496,6 +520,7 @@ impl RunningCopy {
             let reachable = !state.unreachable.contains(&node);
             copy.step_locked(&mut state, Input::Link { node, reachable });
         });
+        None
     }
 
     /// Moves the timer forward if necessary. It never moves back, because an early tick is harmless

@@ -16,13 +16,16 @@ use coracle_raft::MemberId;
 use coracle_runtime::budget::{Budget, Budgets, Resource};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::running::RunningCopy;
 
 /// The threads that append to the logs of all volumes of a node.
 const COMMIT_THREADS: Resource = Resource::counted("volume commit threads");
 const COMMIT_THREADS_MAX: u64 = 12;
+/// The threads that wait for the next commit of the copy that they have just served. They do no work
+/// on disk, so they are not part of that budget.
+const IDLE_COMMIT_THREADS_MAX: usize = 8;
 /// Checkpoints, transfers and checks take longer, so they have threads of their own.
 const TASK_THREADS: Resource = Resource::counted("volume task threads");
 const TASK_THREADS_MAX: u64 = 4;
@@ -33,6 +36,7 @@ pub(crate) struct Threads {
     pub(crate) links: Arc<VolumeLinks>,
     pub(crate) reserve: Reserve,
     pub(crate) commits: Budget,
+    pub(crate) idle_commits: Semaphore,
     pub(crate) tasks: Budget,
     /// The running copies, by the UID of their volume.
     copies: RwLock<BTreeMap<String, Weak<RunningCopy>>>,
@@ -50,9 +54,10 @@ impl Threads {
         reserve: Reserve,
         budgets: &Budgets,
     ) -> io::Result<Arc<Self>> {
+        let working_max = (COMMIT_THREADS_MAX + TASK_THREADS_MAX) as usize;
         let runtime = Builder::new_current_thread()
             .enable_all()
-            .max_blocking_threads((COMMIT_THREADS_MAX + TASK_THREADS_MAX) as usize)
+            .max_blocking_threads(working_max + IDLE_COMMIT_THREADS_MAX)
             .thread_name("coracle-volume-disk")
             .build()?;
         let handle = runtime.handle().clone();
@@ -67,6 +72,7 @@ impl Threads {
                 runtime: handle,
                 reserve,
                 commits: budgets.of(COMMIT_THREADS, COMMIT_THREADS_MAX),
+                idle_commits: Semaphore::new(IDLE_COMMIT_THREADS_MAX),
                 tasks: budgets.of(TASK_THREADS, TASK_THREADS_MAX),
                 copies: RwLock::default(),
                 relinking: Mutex::default(),
@@ -94,6 +100,10 @@ impl Threads {
         self.links.keep(&members);
     }
 
+    fn copy_of(&self, volume: &str) -> Option<Arc<RunningCopy>> {
+        self.copies.read().get(volume)?.upgrade()
+    }
+
     fn all(&self) -> Vec<Arc<RunningCopy>> {
         let copies = self.copies.read();
         copies.values().filter_map(Weak::upgrade).collect()
@@ -102,10 +112,13 @@ impl Threads {
 
 impl LinkHandler for Threads {
     fn received(&self, from: MemberId, volume: &str, message: Bytes) {
-        let copy = self.copies.read().get(volume).and_then(Weak::upgrade);
-        if let Some(copy) = copy {
+        if let Some(copy) = self.copy_of(volume) {
             copy.receive(from, &message);
         }
+    }
+
+    fn buffer(&self, volume: &str, length: usize) -> Option<Vec<u8>> {
+        self.copy_of(volume)?.message_buffer(length)
     }
 
     fn links_changed(&self) {

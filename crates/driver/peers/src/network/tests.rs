@@ -240,6 +240,10 @@ impl LinkHandler for Inbox {
         self.messages.send(message).unwrap();
     }
 
+    fn buffer(&self, _volume: &str, _length: usize) -> Option<Vec<u8>> {
+        None
+    }
+
     fn links_changed(&self) {
         self.changed.notify_one();
     }
@@ -295,25 +299,25 @@ async fn full_members_exchange_the_messages_of_volumes_while_both_want_a_link() 
     dialer.until(true).await;
     acceptor.until(true).await;
     let long = bytes::Bytes::from(vec![7; 1 << 20]);
-    assert!(
-        dialer
-            .links
-            .send(dialer.other, "v", Traffic::Bulk, long.clone().into())
-    );
-    assert!(
-        acceptor
-            .links
-            .send(acceptor.other, "v", Traffic::Bulk, b"reply".to_vec().into())
-    );
+    let send = |link: &TestLink, message: bytes::Bytes| {
+        let links = &link.links;
+        links.send(link.other, "v", Traffic::Bulk, message.into())
+    };
+    assert!(send(&dialer, long.clone()).is_some());
+    assert!(send(&acceptor, "reply".into()).is_some());
     assert!(acceptor.messages.recv().await.unwrap() == long);
     assert_eq!(dialer.messages.recv().await.unwrap(), "reply");
+    for message in ["short".into(), long] {
+        let unsent = send(&dialer, message.clone()).unwrap();
+        let sending = std::thread::spawn(|| unsent.send_directly());
+        assert!(acceptor.messages.recv().await.unwrap() == message);
+        sending.join().unwrap();
+    }
+    // A message that is still unsent does not keep the connection open.
+    let _unsent = send(&acceptor, "late".into());
     acceptor.links.keep(&[].into());
     dialer.until(false).await;
-    assert!(
-        !dialer
-            .links
-            .send(dialer.other, "v", Traffic::Bulk, b"lost".to_vec().into())
-    );
+    assert!(send(&dialer, "lost".into()).is_none());
 }
 
 #[tokio::test]

@@ -3,15 +3,17 @@
 //! Each [`frame`] holds a [`Fragment`] whose group is a volume, or acknowledges one. An empty frame
 //! is a keepalive. Each side begins with one, which shows that it has taken the connection.
 
+use std::future::poll_fn;
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use coracle_raft::link::{Assembler, Fragment};
 use coracle_volume::copy::MESSAGE_BYTES_MAX;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufWriter};
+use parking_lot::{MappedMutexGuard, MutexGuard};
+use tokio::io::AsyncRead;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::sender::{ACKNOWLEDGMENT, Sender};
 use super::{Io, LinkTask, Shared};
 use crate::frame;
 use crate::network::{Network, timed_out};
@@ -24,60 +26,47 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// link would move its pods.
 const BUSY_SILENCE_MAX: Duration = Duration::from_secs(20);
 const BUSY_POLL: Duration = Duration::from_millis(100);
-/// The size of the buffer that collects short frames. A full fragment is longer, and bypasses it.
-const BUFFER_BYTES: usize = 32 << 10;
-/// The frame that acknowledges a fragment. It is too short to be one.
-const ACKNOWLEDGMENT: &[u8] = &[0];
+
+/// Takes the sending half from the other threads, so that the connection closes with its task.
+struct Closing<'a>(&'a Shared);
+
+impl Drop for Closing<'_> {
+    fn drop(&mut self) {
+        *self.0.sender.lock() = None;
+    }
+}
 
 /// Exchanges messages until the connection fails, and returns the reason.
 pub(super) async fn run(link: &LinkTask, stream: Box<dyn Io>) -> io::Error {
     let (reader, writer) = tokio::io::split(stream);
-    let unacknowledged = AtomicUsize::new(0);
+    *link.shared.sender.lock() = Some(Sender::new(Box::new(writer)));
+    let _closing = Closing(&link.shared);
     // Read first, so that the responses to what has arrived leave in the same poll.
     let Err(error) = tokio::select! {
         biased;
-        result = receive(link, reader, &unacknowledged) => result,
-        result = send(&link.shared, writer, &unacknowledged) => result,
+        result = receive(link, reader) => result,
+        result = send(&link.shared) => result,
     };
     error
 }
 
-async fn send(
-    shared: &Shared,
-    writer: impl AsyncWrite + Unpin,
-    unacknowledged: &AtomicUsize,
-) -> io::Result<!> {
-    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
+async fn send(shared: &Shared) -> io::Result<!> {
     loop {
-        frame::write(&mut writer, &[]).await?;
-        writer.flush().await?;
-        while timeout(KEEPALIVE_INTERVAL, shared.queued.notified())
-            .await
-            .is_ok()
-        {
-            loop {
-                for _ in 0..unacknowledged.swap(0, Ordering::Relaxed) {
-                    frame::write(&mut writer, ACKNOWLEDGMENT).await?;
-                }
-                match next_fragment(shared) {
-                    Some(fragment) => frame::write_fragment(&mut writer, &fragment).await?,
-                    None => break,
-                }
-            }
-            writer.flush().await?;
+        poll_fn(|context| sender(shared).poll_send(context, &shared.outbox)).await?;
+        let woken = timeout(KEEPALIVE_INTERVAL, shared.queued.notified()).await;
+        if woken.is_err() {
+            sender(shared).owes_keepalive = true;
         }
     }
 }
 
-fn next_fragment(shared: &Shared) -> Option<Fragment> {
-    shared.outbox.lock().as_mut()?.pop()
+fn sender(shared: &Shared) -> MappedMutexGuard<'_, Sender> {
+    MutexGuard::map(shared.sender.lock(), |sender| {
+        sender.as_mut().expect("the connection is open")
+    })
 }
 
-async fn receive(
-    link: &LinkTask,
-    mut reader: impl AsyncRead + Unpin,
-    unacknowledged: &AtomicUsize,
-) -> io::Result<!> {
+async fn receive(link: &LinkTask, mut reader: impl AsyncRead + Unpin) -> io::Result<!> {
     // The greeting.
     frame::read_bounded(&mut reader, 0, SILENCE_MAX).await?;
     link.set_up();
@@ -100,13 +89,19 @@ async fn receive(
             continue;
         }
         let fragment = Fragment::decode(&frame).map_err(io::Error::other)?;
-        if let Some(message) = assembler.add(&fragment).map_err(io::Error::other)?
+        let allocate = |length| {
+            let handler = link.handler.upgrade();
+            let buffer = handler.and_then(|it| it.buffer(fragment.group(), length));
+            buffer.unwrap_or_else(|| Vec::with_capacity(length))
+        };
+        let added = assembler.add_with(&fragment, allocate);
+        if let Some(message) = added.map_err(io::Error::other)?
             && let Some(handler) = link.handler.upgrade()
         {
             handler.received(link.other, fragment.group(), message);
         }
         if fragment.wants_acknowledgment {
-            unacknowledged.fetch_add(1, Ordering::Relaxed);
+            sender(&link.shared).owed_acknowledgments += 1;
             link.shared.queued.notify_one();
             // During a long transfer, the socket may always have more. Let this side send too.
             tokio::task::yield_now().await;

@@ -1,14 +1,15 @@
 //! A copy's work on disk. Its log and its tasks each have one job at a time, so a long checkpoint
-//! does not delay a commit. A job gives its thread back before the next begins, so that busy
-//! volumes take turns.
+//! does not delay a commit. A job gives its slot in the budget back before the next begins, so that
+//! busy volumes take turns.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::caught;
-use coracle_disk::volume::{CopyLog, LentReserve, Slack, StoreError};
+use coracle_disk::volume::{Caching, CopyLog, LentReserve, Slack, StoreError};
 use coracle_raft::{PersistId, WalBatch};
+use coracle_runtime::budget::Guard;
 use coracle_volume::copy::{Input, Task, VolumeCopy};
 use parking_lot::MutexGuard;
 
@@ -16,13 +17,16 @@ use super::{RunningCopy, State};
 
 /// The time between two attempts to write the log while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
+/// How long a thread waits for the copy's next commit. Any thread can wake it, but only the links'
+/// thread may start another one.
+const IDLE_COMMIT_THREAD_TIME: Duration = Duration::from_secs(1);
 /// How long the next copy waits for the first checkpoint of one that has just been opened.
 const FIRST_CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
 
 /// The machine limits both queues.
 #[derive(Debug)]
 pub(super) struct DiskWork {
-    /// `None` while a job has the log, and after it has failed or been closed.
+    /// `None` while a job or an idle commit thread has the log, and after it has failed or been closed.
     log: Option<CopyLog>,
     is_committing: bool,
     batches: Vec<WalBatch>,
@@ -67,7 +71,9 @@ impl RunningCopy {
     pub(super) fn start_disk_work(self: &Arc<Self>, state: &mut State) {
         let disk = &mut state.disk;
         let runtime = &self.host.threads.runtime;
-        if !disk.batches.is_empty()
+        if !disk.batches.is_empty() && disk.is_committing {
+            self.batch_queued.notify_one();
+        } else if !disk.batches.is_empty()
             && let Some(log) = disk.log.take()
         {
             disk.is_committing = true;
@@ -112,41 +118,79 @@ impl RunningCopy {
     }
 
     async fn start_commit(self: Arc<Self>, log: CopyLog) {
-        let copy = Arc::clone(&self);
         let commits = &self.host.threads.commits;
-        let commit = commits.charged(&self.host.owner, move || copy.commit(log));
-        tokio::task::spawn_blocking(commit.await);
+        let slot = commits.lasting_slot(&self.host.owner).await;
+        tokio::task::spawn_blocking(move || self.run_commits(log, slot));
     }
 
-    /// Writes all queued batches in one commit.
-    fn commit(self: Arc<Self>, mut log: CopyLog) {
+    /// Commits until the copy is idle, or has to wait for a slot.
+    fn run_commits(self: Arc<Self>, mut log: CopyLog, mut slot: Guard) {
+        let threads = &self.host.threads;
         let mut state = self.state.lock();
+        while let Some(unused) = self.commit(&mut state, log) {
+            log = unused;
+            drop(slot);
+            self.await_batch(&mut state);
+            // A copy that has ended takes no steps, but still writes what it had queued.
+            if state.disk.batches.is_empty() {
+                state.disk.log = Some(log);
+                state.disk.is_committing = false;
+                break;
+            }
+            let Ok(next) = threads.commits.try_take(&self.host.owner, 1) else {
+                threads.runtime.spawn(Arc::clone(&self).start_commit(log));
+                break;
+            };
+            slot = next;
+        }
+        self.disk_idle.notify_all();
+    }
+
+    fn await_batch(&self, state: &mut MutexGuard<'_, State>) {
+        if let Ok(_idle) = self.host.threads.idle_commits.try_acquire() {
+            let is_idle =
+                |state: &mut State| state.disk.batches.is_empty() && state.machine.is_some();
+            self.batch_queued
+                .wait_while_for(state, is_idle, IDLE_COMMIT_THREAD_TIME);
+        }
+    }
+
+    /// Writes all queued batches in one commit. Returns the log if that has succeeded.
+    fn commit(
+        self: &Arc<Self>,
+        state: &mut MutexGuard<'_, State>,
+        mut log: CopyLog,
+    ) -> Option<CopyLog> {
         let batches = std::mem::take(&mut state.disk.batches);
         let last = state.disk.last_batch;
-        let result = MutexGuard::unlocked(&mut state, || {
+        // Pods read only the writer's copy.
+        log.set_caching(if self.is_writer_in(&state.placement) {
+            Caching::Keep
+        } else {
+            Caching::Bypass
+        });
+        let result = MutexGuard::unlocked(state, || {
             let _reserve = self.borrow_reserve();
             caught(|| log.commit(&batches))
         });
         match result {
             Ok(Ok(())) => {
                 state.disk.commits += 1;
-                state.disk.log = Some(log);
-                state.disk.is_committing = false;
-                self.step_locked(&mut state, Input::Persisted(last));
-                // A copy that has ended takes no steps, but still writes what it had queued.
-                self.start_disk_work(&mut state);
+                let wakeups = self.step_locked(state, Input::Persisted(last));
+                MutexGuard::unlocked(state, || wakeups.send_directly());
+                return Some(log);
             }
             Ok(Err(StoreError::Full)) if state.machine.is_some() => {
                 let later = std::mem::replace(&mut state.disk.batches, batches);
                 state.disk.batches.extend(later);
-                self.step_locked(&mut state, Input::DiskFull);
-                let retry = Arc::clone(&self).commit_later(log);
+                self.step_locked(state, Input::DiskFull);
+                let retry = Arc::clone(self).commit_later(log);
                 self.host.threads.runtime.spawn(retry);
             }
-            Ok(Err(error)) => self.give_up_log(&mut state, log, &error),
-            Err(panic) => self.give_up_log(&mut state, log, &panic),
+            Ok(Err(error)) => self.give_up_log(state, log, &error),
+            Err(panic) => self.give_up_log(state, log, &panic),
         }
-        self.disk_idle.notify_all();
+        None
     }
 
     async fn commit_later(self: Arc<Self>, log: CopyLog) {
@@ -203,7 +247,7 @@ impl RunningCopy {
                 let error = std::io::Error::other("the disk has failed to store its blocks");
                 self.fail(&mut state, &error);
             }
-            Ok(outcome) => self.step_locked(&mut state, Input::Finished(outcome)),
+            Ok(outcome) => drop(self.step_locked(&mut state, Input::Finished(outcome))),
             Err(panic) => self.fail(&mut state, &panic),
         }
     }

@@ -81,3 +81,22 @@ fn a_commit_waits_for_the_nodes_threads_but_not_for_those_of_one_namespace() {
     });
     assert_eq!(read(&*volume), b"ab");
 }
+
+#[test]
+fn long_writes_stay_intact_on_a_follower_that_frees_its_log_many_times() {
+    let mut cluster = Cluster::start();
+    for node in [A, B, C] {
+        logs(&cluster, node).set_limit(4 * MIB);
+    }
+    let volume = cluster.mount_on(A);
+    let file = create(&*volume);
+    let data = pattern(6 << 20);
+    for part in data.chunks(512 << 10) {
+        append(&*volume, file, part);
+    }
+    assert!(read(&*cluster.point_in_time_on(B)) == data);
+    cluster.stop(B);
+    cluster.start_node(B);
+    assert!(read(&*cluster.point_in_time_on(B)) == data);
+    assert_eq!(cluster.host(B).statuses()[0].repaired_blocks, 0);
+}
