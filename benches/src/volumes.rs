@@ -1,6 +1,7 @@
 //! Replicated volumes on three members in three processes: a large file beside a `local` claim,
 //! the costs of writes, SQLite's commits beside etcd's writes, and the memory of idle volumes.
-//! The members run the binary in `CORACLE_BENCH_PROGRAM`.
+//! The members run the binary in `CORACLE_BENCH_PROGRAM`. If `CORACLE_BENCH_EARLIER` is set, the
+//! costs are also compared with those of that binary.
 
 mod costs;
 
@@ -19,7 +20,7 @@ use tokio::net::TcpStream;
 
 use crate::load::{self, Api, Load, Writes};
 use crate::objects::PODS;
-use crate::program::{Node, member_name, until};
+use crate::program::{EARLIER, MEASURED, Node, member_name, named, until};
 use crate::report::process_memory;
 use crate::wasm::built;
 use crate::wasm::serving::{NODE_PORTS, serve_pod};
@@ -62,20 +63,31 @@ pub async fn measure(
         (WRITES_IMAGE, writes),
         (SQLITE_IMAGE, sqlite),
     ];
+    let start = async |program: &Path, directory: &Path| {
+        let members = Node::three_of(program, directory).await?;
+        for (image, file) in &images {
+            members[0].api.import(image, std::fs::read(file)?).await?;
+        }
+        anyhow::Ok(members)
+    };
     for part in PARTS
         .into_iter()
         .chain([GROWTH])
         .filter(|part| wanted(part))
     {
         let directory = tempfile::tempdir()?;
-        let members = Node::three(directory.path()).await?;
-        for (image, file) in &images {
-            members[0].api.import(image, std::fs::read(file)?).await?;
-        }
+        let members = start(&named(MEASURED)?, directory.path()).await?;
         match part {
             "volumes-idle" => idle(report, &members[0]).await?,
             "volumes-files" => large_file(report, &members[0].api).await?,
-            "volumes-costs" => costs::measure(report, &members).await?,
+            "volumes-costs" => {
+                let directory = tempfile::tempdir()?;
+                let earlier = match named(EARLIER) {
+                    Ok(program) => Some(start(&program, directory.path()).await?),
+                    Err(_) => None,
+                };
+                costs::measure(report, &members, earlier.as_deref()).await?;
+            }
             GROWTH => costs::growth(report, &members).await?,
             _ => commits(report, &members, directory.path()).await?,
         }

@@ -10,13 +10,16 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio::try_join;
 
 use super::{CLAIMS, WRITES_IMAGE, claim, run_pod};
 use crate::program::{Node, until};
 use crate::{Report, Target};
 
-/// How often the two claims take turns.
+/// How often the claims take turns.
 const ROUNDS: u32 = 3;
+/// The target for both workloads beside the earlier binary.
+const EARLIER_RATIO_MAX: f64 = 0.6;
 /// When a volume takes its last checkpoint, counted from the end of its last pod.
 const LAST_CHECKPOINT: Range<Duration> = Duration::from_secs(29)..Duration::from_secs(31);
 /// The members have finished their work once they use at most a tenth of this time.
@@ -100,6 +103,12 @@ fn disk_writes() -> Result<u64> {
         * SECTOR_BYTES)
 }
 
+/// On a busy machine, a claim's last checkpoint may already have been counted for a later workload.
+struct Missed {
+    claim: String,
+    late: Duration,
+}
+
 /// A claim for one workload, and what that has cost so far.
 struct Subject<'a> {
     members: &'a [Node],
@@ -160,17 +169,14 @@ impl<'a> Subject<'a> {
         Ok(())
     }
 
-    async fn add_last_checkpoint(&mut self, report: &mut Report) -> Result<()> {
+    async fn add_last_checkpoint(&mut self) -> Result<Option<Missed>> {
         let Range { start, end } = LAST_CHECKPOINT;
-        // On a busy machine, the checkpoint may already have been counted for a later workload.
-        if let Some(late) = self.last_pod_ended.elapsed().checked_sub(start) {
-            let what = format!("too late for the checkpoint of {}", self.claim);
-            report.figure(&what, late.as_secs_f64(), "s", Target::AtMost(0.0));
-        }
+        let late = self.last_pod_ended.elapsed().checked_sub(start);
         sleep_until(self.last_pod_ended + start).await;
         let rest = end.saturating_sub(self.last_pod_ended.elapsed());
         self.work += Cost::of_waiting(self.members, rest).await?;
-        Ok(())
+        let claim = self.claim.clone();
+        Ok(late.map(|late| Missed { claim, late }))
     }
 
     fn cpu_millis_per_round(&self, idle: Cost) -> f64 {
@@ -182,26 +188,43 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// One workload on both kinds of claim.
+/// One workload on both kinds of claim, and on a replicated claim of the earlier binary.
 struct Comparison<'a> {
     local: Subject<'a>,
     replicated: Subject<'a>,
+    earlier: Option<Subject<'a>>,
 }
 
 impl<'a> Comparison<'a> {
-    async fn run(members: &'a [Node], workload: &'static str) -> Result<Self> {
+    async fn run(
+        members: &'a [Node],
+        earlier_members: Option<&'a [Node]>,
+        workload: &'static str,
+    ) -> Result<Self> {
         let mut local = Subject::new(members, "local", workload).await?;
         let mut replicated = Subject::new(members, "replicated", workload).await?;
+        let mut earlier = match earlier_members {
+            Some(members) => Some(Subject::new(members, "replicated", workload).await?),
+            None => None,
+        };
         for _ in 0..ROUNDS {
-            local.run_round().await?;
-            replicated.run_round().await?;
+            for subject in [&mut local, &mut replicated]
+                .into_iter()
+                .chain(&mut earlier)
+            {
+                subject.run_round().await?;
+            }
         }
-        Ok(Self { local, replicated })
+        Ok(Self {
+            local,
+            replicated,
+            earlier,
+        })
     }
 
-    fn report(&self, report: &mut Report, what: &str, idle: Cost, ratio_max: f64) {
-        let replicated = self.replicated.cpu_millis_per_round(idle);
-        let local = self.local.cpu_millis_per_round(idle);
+    fn report(&self, report: &mut Report, what: &str, idle: Idle, ratio_max: f64) {
+        let replicated = self.replicated.cpu_millis_per_round(idle.measured);
+        let local = self.local.cpu_millis_per_round(idle.measured);
         report.figure(what, replicated, "ms", Target::None);
         report.figure("  a local claim", local, "ms", Target::None);
         report.figure(
@@ -210,20 +233,55 @@ impl<'a> Comparison<'a> {
             "times",
             Target::AtMost(ratio_max),
         );
+        if let Some(earlier) = &self.earlier {
+            let earlier = earlier.cpu_millis_per_round(idle.earlier);
+            report.figure("  the earlier binary", earlier, "ms", Target::None);
+            let target = Target::AtMost(EARLIER_RATIO_MAX);
+            report.figure("  beside that", replicated / earlier, "times", target);
+        }
     }
 }
 
-pub(super) async fn measure(report: &mut Report, members: &[Node]) -> Result<()> {
+/// What the members of each binary use without work.
+#[derive(Clone, Copy)]
+struct Idle {
+    measured: Cost,
+    earlier: Cost,
+}
+
+/// Waits for the last checkpoints of one cluster's volumes, in the order of their last pods.
+async fn add_last_checkpoints(subjects: Vec<&mut Subject<'_>>) -> Result<Vec<Missed>> {
+    let mut missed = Vec::new();
+    for subject in subjects {
+        missed.extend(subject.add_last_checkpoint().await?);
+    }
+    Ok(missed)
+}
+
+/// `earlier` are the members of the earlier binary, if there is one.
+pub(super) async fn measure(
+    report: &mut Report,
+    members: &[Node],
+    earlier: Option<&[Node]>,
+) -> Result<()> {
     // Each workload has its own volume, so that they wait for their last checkpoints together.
-    let mut large = Comparison::run(members, "large").await?;
-    let mut syncs = Comparison::run(members, "syncs").await?;
+    let mut large = Comparison::run(members, earlier, "large").await?;
+    let mut syncs = Comparison::run(members, earlier, "syncs").await?;
     let mut scattered = Subject::new(members, "replicated", "scattered").await?;
     scattered.run("large").await?;
     scattered.run_round().await?;
-    large.replicated.add_last_checkpoint(report).await?;
-    syncs.replicated.add_last_checkpoint(report).await?;
-    scattered.add_last_checkpoint(report).await?;
-    let idle = Cost::of_waiting(members, IDLE_TIME).await?;
+    let own = vec![&mut large.replicated, &mut syncs.replicated, &mut scattered];
+    let others = large.earlier.iter_mut().chain(&mut syncs.earlier).collect();
+    let missed = try_join!(add_last_checkpoints(own), add_last_checkpoints(others))?;
+    for Missed { claim, late } in missed.0.into_iter().chain(missed.1) {
+        let what = format!("too late for the checkpoint of {claim}");
+        report.figure(&what, late.as_secs_f64(), "s", Target::AtMost(0.0));
+    }
+    let (measured, earlier) = try_join!(
+        Cost::of_waiting(members, IDLE_TIME),
+        Cost::of_waiting(earlier.unwrap_or_default(), IDLE_TIME),
+    )?;
+    let idle = Idle { measured, earlier };
 
     let ratio = large.replicated.bytes_per_copy() / f64::from(ROUNDS * (256 << 20));
     let what = "bytes that a copy writes for 256 MiB";
@@ -233,7 +291,7 @@ pub(super) async fn measure(report: &mut Report, members: &[Node]) -> Result<()>
     report.figure(what, ratio, "times", Target::AtMost(4.0));
     large.report(report, "CPU time for 256 MiB", idle, 6.0);
     syncs.report(report, "CPU time for 2,000 small syncs", idle, 4.5);
-    let rate = idle.cpu_seconds * 1e3 / idle.seconds;
+    let rate = measured.cpu_seconds * 1e3 / measured.seconds;
     report.figure("CPU time of the idle members", rate, "ms/s", Target::None);
     Ok(())
 }
