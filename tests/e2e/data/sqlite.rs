@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::harness::{Advice, Cluster, User, eventually, test_guest};
+use crate::harness::{Advice, Cluster, User, eventually, machines, test_guest};
 use crate::membership::workers::worker;
 use crate::tests;
 
@@ -25,6 +25,7 @@ tests! {
     the_roles_admin_and_edit_may_use_their_databases_and_view_may_not: [],
     a_role_grants_one_database_and_one_verb: [],
     a_pod_on_a_worker_has_its_own_database_on_a_full_member: [WasmTargets, Members(2)],
+    consecutive_reads_on_every_member_see_all_earlier_commits: [WasmTargets, Members(3)],
     a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_partitions:
         [WasmTargets, Root, Namespaces, Cgroups, Program("mkfs.ext4"), Python("fcntl"), Alone],
 }
@@ -331,6 +332,27 @@ fn a_pod_on_a_worker_has_its_own_database_on_a_full_member() {
     };
     assert_eq!(spill(3_000_000), "");
     assert!(spill(9_000_000).contains("may hold at most 4194304 bytes"));
+}
+
+fn consecutive_reads_on_every_member_see_all_earlier_commits() {
+    let members = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
+    let cluster = &members[0];
+    fs::write(cluster.path("sqlite.wasm"), test_guest("examples/sqlite")).unwrap();
+    cluster
+        .coracle(&["image", "import", IMAGE, "sqlite.wasm"])
+        .ok();
+    let nodes = ["a", "b", "c"];
+    for node in nodes {
+        cluster.create(&format!("pod/{node}"), pod_on(node));
+    }
+    let run = |node, statements| post(cluster, &format!("pods/{node}:8080/proxy/"), statements);
+    assert_eq!(run("a", "CREATE TABLE t AS SELECT 0 AS n"), "");
+    let reads = ["SELECT n FROM t"; 10].join(";\n");
+    let statements = format!("{reads};\nUPDATE t SET n = n + 1;\n{reads}");
+    for (before, node) in nodes.repeat(2).into_iter().enumerate() {
+        let expected = [before, before + 1].map(|n| format!("{n}\n").repeat(10));
+        assert_eq!(run(node, &statements), expected.concat().trim());
+    }
 }
 
 /// Returns a pod that runs the guest `sqlite` on a node.

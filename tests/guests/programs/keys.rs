@@ -71,6 +71,20 @@ fn said(bucket: &store::Bucket, words: &[&str]) -> String {
             let keys: Vec<String> = keys.iter().map(|key| (*key).to_owned()).collect();
             format!("{:?}", batch::delete_many(bucket, &keys))
         }
+        // Read, do something else, and read twice.
+        ["get-around", key, action] => {
+            let first = bucket.get(key);
+            match *action {
+                // This lasts for many ticks.
+                "computing" => (0..50_000_000).for_each(|n: u32| _ = std::hint::black_box(n)),
+                "clock" => _ = std::time::Instant::now(),
+                "sleep" => std::thread::sleep(std::time::Duration::from_millis(1)),
+                "output" => println!("between"),
+                "set" => _ = bucket.set(key, b""),
+                _ => {}
+            }
+            format!("{:?}", [first, bucket.get(key), bucket.get(key)])
+        }
         // Poll until another pod sets the key.
         ["wait", key] => loop {
             match bucket.get(key) {

@@ -71,7 +71,7 @@ impl ClusterRecord {
 
     /// Reads only the feature level, because this version may be unable to decode the rest of a
     /// newer one's record.
-    pub(crate) fn level_of(view: &View) -> u32 {
+    pub fn level_of(view: &View) -> u32 {
         let record = view.object(&key()).map(|object| object.value(None));
         let level = record.and_then(|record| record["spec"]["featureLevel"].as_u64());
         level.map_or(0, |level| u32::try_from(level).unwrap_or(u32::MAX))

@@ -18,12 +18,14 @@ use crate::leader::migration;
 use crate::membership::members::{MEMBERS, MemberRecord};
 use crate::{Input, Output, ProposalId};
 
-/// This binary's feature level. It increases with every version that writes data its predecessor
-/// cannot read.
+/// This binary's feature level. It increases with every version that writes data or sends a message
+/// that its predecessor cannot read.
 ///
-/// Released versions have had the levels 2, 3 and 1, in that order. This one reads the data of all
-/// of them.
-pub const FEATURE_LEVEL: u32 = 4;
+/// Released versions have had the levels 2, 3, 1 and 4, in that order. This one reads the data of
+/// all of them.
+pub const FEATURE_LEVEL: u32 = 5;
+/// From this level on, the writer of a database can be asked to share a barrier.
+pub const SHARED_BARRIERS_LEVEL: u32 = 5;
 /// How often a member proposes its level until the record has it, and how often the leader checks
 /// the others'.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

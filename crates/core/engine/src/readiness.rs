@@ -4,6 +4,7 @@
 use coracle_api::{Method, Request};
 use coracle_apiserver::ServerOptions;
 use coracle_apiserver::rbac::check_request;
+use coracle_runtime::barrier;
 use coracle_store::View;
 
 use crate::QuorumLoss;
@@ -30,6 +31,12 @@ impl Readiness {
     /// Whether a linearizable read needs [`crate::Input::Read`].
     pub fn needs_barrier(self) -> bool {
         self != Self::Alone
+    }
+
+    /// The same for a guest's read. A write can succeed on a starting member, whose view is empty.
+    pub fn needs_barrier_for(self, barrier: barrier::Barrier) -> bool {
+        let is_shared = self == Self::Current && barrier == barrier::Barrier::Shared;
+        self.needs_barrier() && !is_shared
     }
 }
 

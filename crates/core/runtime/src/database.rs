@@ -91,6 +91,15 @@ pub enum DatabaseError {
 pub type DatabaseFuture<'a, T> =
     Pin<Box<dyn Future<Output = Result<T, DatabaseError>> + Send + 'a>>;
 
+/// Whose async runtime waits for the replies of a writer on another machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamDriver {
+    Member,
+    /// That of the task that opens the connection, which saves a handoff for each reply. It must
+    /// serve sockets for as long as the pod runs.
+    Caller,
+}
+
 /// Connects a node's pods to their databases.
 pub trait DatabaseHost: Debug + Send + Sync {
     /// Opens the database with this label, and creates it if needed. `memory_limit` is the calling
@@ -100,6 +109,7 @@ pub trait DatabaseHost: Debug + Send + Sync {
         pod: &Uid,
         label: &str,
         memory_limit: Option<u64>,
+        driver: StreamDriver,
     ) -> DatabaseFuture<'static, Box<dyn DatabaseConnection>>;
 
     /// Returns what the temporary files of a pod's statements occupy on this machine.
@@ -117,6 +127,9 @@ pub trait DatabaseConnection: Debug + Send {
 
     /// Returns whether this statement could run on such a thread now.
     fn could_borrow_thread(&self, sql: &str) -> bool;
+
+    /// Lets the next statement [share the barrier](crate::barrier) of the last one.
+    fn share_barrier(&mut self);
 
     /// Waits until the commits that the open transaction has seen are durable. Before that, the
     /// counters about rows may be zero.

@@ -15,7 +15,10 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::barrier::Barrier;
+
 pub mod activity;
+pub mod barrier;
 pub mod budget;
 mod database;
 mod error;
@@ -37,7 +40,8 @@ mod storage;
 mod test_host;
 
 pub use database::{
-    DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, SqlCounters, SqlRows, SqlValue,
+    DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, SqlCounters, SqlRows,
+    SqlValue, StreamDriver,
 };
 pub use error::RuntimeError;
 pub use fault::{
@@ -767,8 +771,14 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     fn logins(&self, image: &str) -> LoginsFuture;
 
     /// Performs a guest's call on one of the key-value buckets of the pod's ServiceAccount. A read
-    /// sees every write that was acknowledged before it, anywhere in the cluster.
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture;
+    /// sees every write that was acknowledged before its barrier, anywhere in the cluster.
+    fn key_value(
+        &self,
+        from: &Uid,
+        bucket: &str,
+        call: KeyValueCall,
+        barrier: Barrier,
+    ) -> KeyValueFuture;
 
     /// Returns the node's access to SQLite databases.
     ///

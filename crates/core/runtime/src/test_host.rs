@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 
+use crate::barrier::Barrier;
 use crate::{
     Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError, DatabaseHost,
     Destination, FaultChange, FaultTarget, HttpConnectError, HttpConnection, KeyValueCall,
@@ -63,8 +64,14 @@ pub trait TestHost: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
-        let _ = (from, bucket, call);
+    fn key_value(
+        &self,
+        from: &Uid,
+        bucket: &str,
+        call: KeyValueCall,
+        barrier: Barrier,
+    ) -> KeyValueFuture {
+        let _ = (from, bucket, call, barrier);
         Box::pin(std::future::ready(Err(KeyValueError::Other(
             "there is no key-value store here".into(),
         ))))
@@ -145,8 +152,14 @@ impl<T: TestHost> RuntimeHost for T {
         TestHost::logins(self, image)
     }
 
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
-        TestHost::key_value(self, from, bucket, call)
+    fn key_value(
+        &self,
+        from: &Uid,
+        bucket: &str,
+        call: KeyValueCall,
+        barrier: Barrier,
+    ) -> KeyValueFuture {
+        TestHost::key_value(self, from, bucket, call, barrier)
     }
 
     fn databases(&self) -> Result<std::sync::Arc<dyn DatabaseHost>, DatabaseError> {

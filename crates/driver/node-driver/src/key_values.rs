@@ -2,8 +2,9 @@
 //! log.
 //!
 //! `coracle_key_value::Bucket` decides what each call does. Reads wait until the view includes
-//! every acknowledged write. Writes state their assumptions as preconditions. Each ServiceAccount
-//! has a concurrency limit and a rate limit for writes, so that guests cannot monopolize the log.
+//! every acknowledged write, unless they share an earlier call's barrier. Writes state their
+//! assumptions as preconditions. Each ServiceAccount has a concurrency limit and a rate limit for
+//! writes, so that guests cannot monopolize the log.
 
 pub mod pods;
 pub mod route;
@@ -17,9 +18,11 @@ use std::time::Duration;
 use coracle_api::Status;
 use coracle_apiserver::ServerOptions;
 use coracle_credentials::keyring::Client;
+use coracle_engine::Published as _;
 use coracle_engine::update::Guarded;
 use coracle_key_value::{Bucket, Prepared, Rows, WriteKeys, Writer};
 use coracle_member_handle::replica::Replica;
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
 use parking_lot::Mutex;
@@ -172,9 +175,10 @@ async fn answer(
     client: Option<&Client>,
     find: Find<'_>,
     call: &KeyValueCall,
+    barrier: Barrier,
 ) -> Result<KeyValueResponse, KeyValueError> {
     if !call.is_write() {
-        return read(store, find, call).await;
+        return read(store, find, call, barrier).await;
     }
     let account = store.account(&bucket_of(store, find).await?);
     let _permit = account
@@ -213,8 +217,11 @@ async fn read(
     store: &KeyValues,
     find: Find<'_>,
     call: &KeyValueCall,
+    barrier: Barrier,
 ) -> Result<KeyValueResponse, KeyValueError> {
-    store.replica.read().await.map_err(unanswered)?;
+    if store.replica.readiness().needs_barrier_for(barrier) {
+        store.replica.read().await.map_err(unanswered)?;
+    }
     let view = store.replica.view();
     match find(&view)?.prepare(&store.options, &view, call, Rows::default())? {
         Prepared::Response(answer) => Ok(answer),

@@ -237,8 +237,10 @@ fn serve_databases(
     mut request: Request<Body>,
 ) -> HandlerResult {
     let upgrade = upgrade_of(&mut request)?;
-    let stream = server.api.databases.accept(worker).map_err(failed)?;
-    Ok(switch_protocols(upgrade, stream, || false))
+    let transport = |stream| forward(upgrade, stream, || false);
+    let accepted = server.api.databases.accept(worker, transport);
+    accepted.map_err(failed)?;
+    Ok(switching_protocols())
 }
 
 async fn locate_members(network: &Network, request: Request<Body>) -> HandlerResult {
@@ -321,15 +323,28 @@ fn switch_protocols(
     stream: ByteStream,
     is_late: impl FnOnce() -> bool + Send + 'static,
 ) -> Response<Body> {
+    coracle_os::task::spawn(forward(upgrade, stream, is_late));
+    switching_protocols()
+}
+
+/// Runs the [`tunnel`] once its connection is upgraded.
+fn forward(
+    upgrade: OnUpgrade,
+    stream: ByteStream,
+    is_late: impl FnOnce() -> bool + Send + 'static,
+) -> BoxFuture<'static, ()> {
     // One type for all callers compiles the tunnel only once.
     let is_late: Box<dyn FnOnce() -> bool + Send> = Box::new(is_late);
-    coracle_os::task::spawn(async move {
+    Box::pin(async move {
         if let Ok(upgraded) = upgrade.await
             && let Err(error) = tunnel::forward(TokioIo::new(upgraded), stream, is_late).await
         {
             tracing::debug!(%error, "a connection of another member's client broke");
         }
-    });
+    })
+}
+
+fn switching_protocols() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     set_upgrade(

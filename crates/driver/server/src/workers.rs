@@ -17,6 +17,7 @@ use coracle_peers::worker::{CALL, CALL_BYTES_MAX, FEED, Reply};
 use coracle_raft::MemberId;
 use coracle_routes::table::{ReadImage, RouteId};
 use coracle_routes::{Found, Operation as _};
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{KeyValueError, canonical_image_name};
 use futures_util::{StreamExt as _, stream};
 use http::{Method, Request, header};
@@ -168,7 +169,7 @@ async fn call(
             let answer = if worker::is_own_pod(&replica.view(), node, &pod) {
                 server
                     .keys_of_workers
-                    .call_store_backend(&pod, &bucket, &call)
+                    .call_store_backend(&pod, &bucket, &call, Barrier::New)
                     .await
             } else {
                 Err(KeyValueError::AccessDenied)

@@ -7,6 +7,7 @@
 mod brief;
 mod confirmations;
 mod context;
+mod continuation;
 mod counters;
 mod database;
 mod files;
@@ -38,6 +39,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::brief::may_be_brief;
+pub(crate) use self::continuation::Continuable;
 pub(crate) use self::database::Database;
 pub(crate) use self::handle::SessionHandle;
 use self::memory::ClientMemory;

@@ -21,7 +21,7 @@ use coracle_key_value::Owner;
 use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     ByteStream, DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, Footprint,
-    OpenError,
+    OpenError, StreamDriver,
 };
 use coracle_store::View;
 use coracle_volume::Volumes;
@@ -83,7 +83,7 @@ pub struct Gateway {
     /// It is weak, because the member owns the gateway.
     member: Weak<dyn Member>,
     databases: Arc<OpenDatabases>,
-    /// The member's runtime drives the streams, because a guest's thread may block or exit.
+    /// The member's runtime does the background work, because a guest's thread may block or exit.
     runtime: Handle,
     pool: Arc<Pool>,
     /// A pod's controller can change, but its databases must not.
@@ -124,7 +124,13 @@ impl Gateway {
             claim,
             client: format!("{USER_PREFIX}{user}"),
         };
-        Box::pin(Connection::open(Arc::clone(self), source, MEMORY_MAX))
+        let runtime = self.runtime.clone();
+        Box::pin(Connection::open(
+            Arc::clone(self),
+            source,
+            MEMORY_MAX,
+            runtime,
+        ))
     }
 
     fn member(&self) -> Result<Arc<dyn Member>, DatabaseError> {
@@ -160,6 +166,7 @@ impl DatabaseHost for Gateway {
         pod: &Uid,
         label: &str,
         memory_limit: Option<u64>,
+        driver: StreamDriver,
     ) -> DatabaseFuture<'static, Box<dyn DatabaseConnection>> {
         let source = Source::Pod {
             pod: pod.clone(),
@@ -167,7 +174,11 @@ impl DatabaseHost for Gateway {
         };
         let memory_limit = memory_limit.unwrap_or(MEMORY_DEFAULT);
         Box::pin(async move {
-            let connection = Connection::open(self, source, memory_limit).await?;
+            let runtime = match driver {
+                StreamDriver::Member => self.runtime.clone(),
+                StreamDriver::Caller => Handle::current(),
+            };
+            let connection = Connection::open(self, source, memory_limit, runtime).await?;
             Ok(Box::new(connection) as Box<dyn DatabaseConnection>)
         })
     }

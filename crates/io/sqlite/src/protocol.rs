@@ -49,6 +49,9 @@ pub(crate) enum Request {
     Renew,
     /// Takes one step of an import. To the client, the steps are a transaction.
     Import(ImportStep),
+    /// Lets a statement [share the barrier](coracle_runtime::barrier) of the last one. It has no
+    /// reply, and is sent along with that statement.
+    ShareBarrier,
 }
 
 impl Request {

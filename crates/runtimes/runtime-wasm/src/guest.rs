@@ -1,6 +1,7 @@
 //! The state of one guest instance, and the views through which the host interfaces reach their
 //! parts of it.
 
+pub(crate) mod barrier;
 pub(crate) mod handles;
 
 use std::any::{Any, TypeId};
@@ -11,6 +12,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
 use coracle_http::buffers::Buffers;
+use coracle_runtime::barrier::BarrierSharing;
 use coracle_sandbox::replicated::LockHolder;
 use tokio::sync::oneshot;
 use wasmtime::{AsContext as _, AsContextMut as _, Store, StoreContext, StoreContextMut};
@@ -105,6 +107,8 @@ impl State {
 pub(crate) struct States {
     pub(crate) container: ContainerHandle,
     pub(crate) all: Vec<State>,
+    /// Whether any of the interfaces uses [`Guest::call_source`].
+    pub(crate) has_data_sources: bool,
 }
 
 impl States {
@@ -157,6 +161,7 @@ pub struct PodGuest {
     /// `None` if the program imports only core WASI.
     pub(crate) states: Option<Arc<States>>,
     pub(crate) call: Option<CallScope>,
+    pub(crate) barrier: BarrierSharing,
     pub(crate) account: Arc<Account>,
     pub(crate) observer: Arc<Observer>,
     /// The remaining fuel at the last check.

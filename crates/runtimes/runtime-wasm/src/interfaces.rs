@@ -145,6 +145,7 @@ pub struct Interface {
     state_type: (TypeId, &'static str),
     is_restricted: bool,
     may_block: bool,
+    has_data_sources: bool,
 }
 
 impl fmt::Debug for Interface {
@@ -181,6 +182,7 @@ impl Interface {
             state_type: (TypeId::of::<S>(), type_name::<S>()),
             is_restricted: true,
             may_block: false,
+            has_data_sources: false,
         }
     }
 
@@ -201,6 +203,14 @@ impl Interface {
     #[must_use]
     pub fn blocking(mut self) -> Self {
         self.may_block = true;
+        self
+    }
+
+    /// Declares that some of the functions use [`Guest::call_source`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_data_sources(mut self) -> Self {
+        self.has_data_sources = true;
         self
     }
 
@@ -398,6 +408,10 @@ impl Interfaces {
             })
         };
         let all = imported.iter().map(state).collect::<Result<_, _>>()?;
-        Ok(Arc::new(States { container, all }))
+        Ok(Arc::new(States {
+            container,
+            all,
+            has_data_sources: imported.iter().any(|interface| interface.has_data_sources),
+        }))
     }
 }

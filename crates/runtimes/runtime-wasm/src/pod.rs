@@ -392,7 +392,9 @@ impl PodWorker {
             mounts: prepared.mounts,
         };
         let account = Arc::new(account);
-        let handle = ContainerHandle::new(&platform, &account, sandbox, &spec, &wasi_env.env);
+        let services = &self.shared.services;
+        let handle =
+            ContainerHandle::new(&platform, &account, services, sandbox, &spec, &wasi_env.env);
         let states = self.states(&plan.imports, handle).await?;
         let environment = Environment {
             states: states.as_ref().map(Arc::downgrade),

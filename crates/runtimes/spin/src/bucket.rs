@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coracle_runtime::barrier::{Barrier, DataSource};
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_runtime_wasm::{Caller, ContainerHandle, Getter, Guest, Held, HoldError};
 use wasmtime::StoreContextMut;
@@ -28,6 +29,8 @@ pub(crate) struct State<const IS_CONCURRENT: bool>;
 pub(crate) struct Bucket {
     container: ContainerHandle,
     name: Arc<str>,
+    /// Only the copy that [`Self::call_alone`] makes for one host call may share a barrier.
+    barrier: Barrier,
 }
 
 /// All keys of a bucket, with the memory that they occupy.
@@ -42,6 +45,7 @@ impl Bucket {
         Self {
             container: caller.container.clone(),
             name: name.into(),
+            barrier: Barrier::New,
         }
     }
 
@@ -52,12 +56,24 @@ impl Bucket {
     }
 
     pub(crate) async fn call(&self, call: KeyValueCall) -> Outcome<KeyValueResponse> {
-        self.container.key_value(&self.name, call).await
+        self.container
+            .key_value(&self.name, call, self.barrier)
+            .await
     }
 
-    pub(crate) async fn open(self) -> Outcome<Self> {
+    /// Runs an operation while its instance does nothing else. It must not keep the bucket.
+    async fn call_alone<R, F: Future<Output = Outcome<R>>>(
+        self,
+        guest: &mut Guest,
+        operation: impl FnOnce(Self) -> F,
+    ) -> Outcome<R> {
+        let run = |barrier| operation(Self { barrier, ..self });
+        guest.call_source(DataSource::KeyValue, run).await
+    }
+
+    async fn open(self) -> Outcome<()> {
         let _held = self.hold(self.name.len())?;
-        self.call(KeyValueCall::Open).await?.done().map(|()| self)
+        self.call(KeyValueCall::Open).await?.done()
     }
 
     pub(crate) async fn get(self, key: String) -> Outcome<Option<Vec<u8>>> {
@@ -144,10 +160,9 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
                 name,
                 move |accessor, (label,): (String,)| {
                     Box::pin(async move {
-                        let opened = accessor
-                            .with(|mut guest| Bucket::new(&caller(guest.data_mut()), label))
-                            .open()
-                            .await;
+                        let bucket = accessor
+                            .with(|mut guest| Bucket::new(&caller(guest.data_mut()), label));
+                        let opened = bucket.clone().open().await.map(|()| bucket);
                         accessor.with(|mut guest| handle(guest.data_mut(), opened))
                     })
                 },
@@ -157,9 +172,10 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
             name,
             move |mut guest: StoreContextMut<'_, Guest>, (label,): (String,)| {
                 Box::new(async move {
-                    let bucket = Bucket::new(&caller(guest.data_mut()), label);
-                    let opened = bucket.open().await;
-                    handle(guest.data_mut(), opened)
+                    let guest = guest.data_mut();
+                    let bucket = Bucket::new(&caller(guest), label);
+                    let opened = bucket.clone().call_alone(guest, Bucket::open).await;
+                    handle(guest, opened.map(|()| bucket))
                 })
             },
         )
@@ -175,30 +191,36 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
     ) -> wasmtime::Result<()>
     where
         P: ComponentNamedList + Lift + 'static,
-        A: 'static,
+        A: Send + 'static,
         R: Lower + 'static,
         F: Future<Output = Outcome<R>> + Send + 'static,
     {
         let caller = self.caller;
         let error = self.error;
-        let call = move |guest: &mut Guest, parameters: P| {
+        let find = move |guest: &mut Guest, parameters: P| -> wasmtime::Result<(Bucket, A)> {
             let (bucket, arguments) = split(parameters);
-            let running = caller(guest)
-                .table
-                .get(&bucket)
-                .map(|bucket| run(bucket.clone(), arguments));
-            async move { wasmtime::Result::<_>::Ok((running?.await.map_err(error),)) }
+            Ok((caller(guest).table.get(&bucket)?.clone(), arguments))
         };
         if C {
             return self
                 .instance
                 .func_wrap_concurrent(name, move |accessor, parameters| {
-                    Box::pin(accessor.with(|mut guest| call(guest.data_mut(), parameters)))
+                    let found = accessor.with(|mut guest| find(guest.data_mut(), parameters));
+                    Box::pin(async move {
+                        let (bucket, arguments) = found?;
+                        Ok((run(bucket, arguments).await.map_err(error),))
+                    })
                 });
         }
         self.instance
             .func_wrap_async(name, move |mut guest, parameters| {
-                Box::new(call(guest.data_mut(), parameters))
+                let found = find(guest.data_mut(), parameters);
+                Box::new(async move {
+                    let (bucket, arguments) = found?;
+                    let operation = |bucket| run(bucket, arguments);
+                    let outcome = bucket.call_alone(guest.data_mut(), operation).await;
+                    Ok((outcome.map_err(error),))
+                })
             })
     }
 

@@ -59,12 +59,13 @@ pub fn interfaces() -> [Interface; 4] {
         .chain([sqlite::V1, sqlite::V2])
         .chain(wasi_key_value::NAMES);
     let all = [
-        Interface::new(single, link_single, |_| State::<false>),
+        Interface::new(single, link_single, |_| State::<false>).with_data_sources(),
         Interface::new(
             [spin_key_value::V3, sqlite::V3, variables::V3],
             link_concurrent,
             |_| State::<true>,
-        ),
+        )
+        .with_data_sources(),
         Interface::new([redis_commands::V2], redis_commands::link::<false>, |pod| {
             Limits::<false>::new(pod.memory().clone())
         }),

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{DatabaseError, SqlValue};
 use coracle_runtime_wasm::{Database, Getter, Guest, QueryResult, host_span};
 use wasmtime::StoreContextMut;
@@ -113,10 +114,11 @@ async fn execute(
     database: Database,
     sql: String,
     parameters: Vec<Value>,
+    barrier: Barrier,
 ) -> Result<QueryResult, Error> {
     let mut span = host_span("sqlite execute");
     let parameters = parameters.into_iter().map(SqlValue::from).collect();
-    let result = database.execute(sql, parameters).await;
+    let result = database.execute(sql, parameters, barrier).await;
     if let Err(error) = &result {
         span.fail(match error {
             DatabaseError::Statement(_) => "statement",
@@ -125,6 +127,18 @@ async fn execute(
         });
     }
     Ok(result?)
+}
+
+/// Runs a statement while its instance does nothing else.
+async fn execute_alone(
+    guest: &mut Guest,
+    database: Database,
+    sql: String,
+    parameters: Vec<Value>,
+) -> Result<QueryResult, Error> {
+    let source = database.source();
+    let run = |barrier| execute(database, sql, parameters, barrier);
+    guest.call_source(source, run).await
 }
 
 fn whole(result: QueryResult) -> Rows {
@@ -179,7 +193,9 @@ pub(crate) fn link_single(
             let database = find(guest.data_mut(), caller, &Resource::new_borrow(number));
             Box::new(async move {
                 let result = match database {
-                    Ok(database) => execute(database, sql, parameters).await,
+                    Ok(database) => {
+                        execute_alone(guest.data_mut(), database, sql, parameters).await
+                    }
                     Err(_) => Err(Error::InvalidConnection),
                 };
                 Ok((result.map(whole),))
@@ -228,7 +244,10 @@ fn link_connection<const C: bool>(
         move |mut guest: StoreContextMut<'_, Guest>,
               (connection, sql, parameters): Execute<Resource<Database>>| {
             let database = find(guest.data_mut(), caller, &connection);
-            Box::new(async move { Ok((execute(database?, sql, parameters).await.map(whole),)) })
+            Box::new(async move {
+                let result = execute_alone(guest.data_mut(), database?, sql, parameters).await;
+                Ok((result.map(whole),))
+            })
         },
     )
 }
@@ -266,7 +285,7 @@ pub(crate) fn link_concurrent(
             Box::pin(async move {
                 let database =
                     accessor.with(|mut guest| find(guest.data_mut(), caller, &connection))?;
-                let mut result = match execute(database, sql, parameters).await {
+                let mut result = match execute(database, sql, parameters, Barrier::New).await {
                     Ok(result) => result,
                     Err(error) => return Ok((Err(error),)),
                 };

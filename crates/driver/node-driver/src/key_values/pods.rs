@@ -10,6 +10,7 @@ use coracle_api::annotations::outgoing::KEY_VALUE_SERVER;
 use coracle_engine::worker::Call;
 use coracle_key_value::{Bucket, Owner};
 use coracle_network::DataPlane;
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
 use parking_lot::Mutex;
@@ -88,8 +89,10 @@ impl Pods {
         uid: &Uid,
         name: &str,
         call: &KeyValueCall,
+        barrier: Barrier,
     ) -> Result<KeyValueResponse, KeyValueError> {
-        // A worker does not hold the store, so it validates the call and forwards it.
+        // A worker does not hold the store, so it validates the call and forwards it. The next call
+        // may reach another member, so it shares no barrier.
         if self.store.replica.is_worker {
             coracle_key_value::check(call, coracle_key_value::VALUE_BYTES_MAX)?;
             let call = Call::KeyValue(uid.clone(), name.to_owned(), call.clone());
@@ -107,7 +110,7 @@ impl Pods {
             }
             Ok::<_, KeyValueError>(bucket)
         };
-        super::answer(&self.store, None, &find, call).await
+        super::answer(&self.store, None, &find, call, barrier).await
     }
 
     /// Serves a pod's call. If the pod's server fails, `warn` is called with a message for an
@@ -118,12 +121,13 @@ impl Pods {
         uid: &Uid,
         name: &str,
         call: &KeyValueCall,
+        barrier: Barrier,
         warn: impl FnOnce(String),
     ) -> Result<KeyValueResponse, KeyValueError> {
         let bucket = super::bucket_of(&self.store, &|view| self.bucket(view, uid, name)).await?;
         let pod = self.pod(&self.store.replica.view(), uid)?;
         let Some(secret) = &pod.secret else {
-            return self.call_store_backend(uid, name, call).await;
+            return self.call_store_backend(uid, name, call, barrier).await;
         };
         #[cfg(feature = "redis")]
         let result = pod

@@ -9,6 +9,7 @@ use coracle_key_value::{Bucket, VALUE_BYTES_MAX, buckets, buckets_of, check};
 use coracle_routes::types::{
     BucketList, BucketParameters, BucketUsage, DeletedKeys, KeyList, KeyParameters,
 };
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
 
@@ -143,7 +144,8 @@ async fn call(
     bucket: &Bucket,
     call: KeyValueCall,
 ) -> Result<KeyValueResponse, Status> {
-    super::answer(store, client, &|_: &View| Ok(bucket.clone()), &call)
+    let find = |_: &View| Ok(bucket.clone());
+    super::answer(store, client, &find, &call, Barrier::New)
         .await
         .map_err(failure)
 }

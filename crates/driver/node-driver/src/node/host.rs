@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_network::{DataPlane, dialer, guest_http};
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError, DatabaseHost,
@@ -52,7 +53,13 @@ impl Host {
         })
     }
 
-    fn answer(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
+    fn answer(
+        &self,
+        from: &Uid,
+        bucket: &str,
+        call: KeyValueCall,
+        barrier: Barrier,
+    ) -> KeyValueFuture {
         let store = Arc::clone(&self.key_values);
         let from = from.clone();
         let bucket = bucket.to_owned();
@@ -71,7 +78,9 @@ impl Host {
                 ));
             };
             let plane = plane.map_err(|error| KeyValueError::Other(error.message))?;
-            store.answer(&plane, &from, &bucket, &call, warn).await
+            store
+                .answer(&plane, &from, &bucket, &call, barrier, warn)
+                .await
         })
     }
 
@@ -213,12 +222,19 @@ impl RuntimeHost for Host {
     /// As for [`Self::open_port`].
     fn network_lost(&self, _pod: &Uid) {}
 
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
+    fn key_value(
+        &self,
+        from: &Uid,
+        bucket: &str,
+        call: KeyValueCall,
+        barrier: Barrier,
+    ) -> KeyValueFuture {
         match self.faulty_stores().and_then(|stores| stores.caller(from)) {
             Some(caller) => {
-                caller.key_value(bucket, &call, self.answer(from, bucket, call.clone()))
+                let answer = self.answer(from, bucket, call.clone(), barrier);
+                caller.key_value(bucket, &call, answer)
             }
-            None => self.answer(from, bucket, call),
+            None => self.answer(from, bucket, call, barrier),
         }
     }
 

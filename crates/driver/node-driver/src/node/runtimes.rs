@@ -13,6 +13,7 @@ use std::sync::Arc;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_os::task::spawn_on_thread;
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     ByteStream, Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError,
@@ -146,8 +147,14 @@ impl RuntimeHost for Part {
         self.host.logins(image)
     }
 
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
-        self.host.key_value(from, bucket, call)
+    fn key_value(
+        &self,
+        from: &Uid,
+        bucket: &str,
+        call: KeyValueCall,
+        barrier: Barrier,
+    ) -> KeyValueFuture {
+        self.host.key_value(from, bucket, call, barrier)
     }
 
     fn databases(&self) -> Result<Arc<dyn DatabaseHost>, DatabaseError> {

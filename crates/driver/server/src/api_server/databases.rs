@@ -48,16 +48,22 @@ impl Databases {
         Ok(Arc::<Gateway>::clone(&self.0))
     }
 
-    /// Returns a stream that serves another member. `worker` is `None` for a full member.
+    /// Serves another member over a stream that `transport` carries. `worker` is `None` for a full
+    /// member.
     #[expect(
         clippy::unnecessary_wraps,
         reason = "it fails in a build without SQLite"
     )]
-    pub(crate) fn accept(&self, worker: Option<String>) -> Result<ByteStream, DatabaseError> {
+    pub(crate) fn accept(
+        &self,
+        worker: Option<String>,
+        transport: impl FnOnce(ByteStream) -> BoxFuture<'static, ()>,
+    ) -> Result<(), DatabaseError> {
         let peer = worker.map_or(Peer::Member, |node| Peer::Worker { node });
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-        self.0.serve(Box::pin(far.compat()), peer);
-        Ok(Box::pin(near.compat()))
+        let transport = transport(Box::pin(near.compat()));
+        self.0.serve(Box::pin(far.compat()), transport, peer);
+        Ok(())
     }
 
     pub(crate) async fn run(

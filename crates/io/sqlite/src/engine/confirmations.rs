@@ -89,6 +89,11 @@ impl Confirmations {
         }
     }
 
+    /// Whether no failover can undo what a request has seen so far.
+    pub(super) fn are_all_durable(&self) -> bool {
+        self.are_durable(self.files.commits())
+    }
+
     /// Whether this node was the writer a moment ago, so that it most likely still is.
     pub(super) fn is_recent(&self) -> bool {
         self.last.lock().is_some_and(|it| it.elapsed() < RECENT_FOR)

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::budget::{Guard, TakeError};
 use coracle_volume::FileError;
 use parking_lot::{Mutex, MutexGuard};
@@ -15,6 +16,7 @@ use tokio::sync::oneshot::{self, error::RecvError};
 use tokio::time::{sleep, timeout};
 
 use super::confirmations::{Confirmations, Waiter};
+use super::continuation::continue_here;
 use super::pace::Pace;
 use super::queue::{Ticket, Turn, run_waiting_jobs};
 use super::session::{Admission, Need, WRITER_TIMEOUT};
@@ -46,6 +48,8 @@ pub(crate) struct SessionHandle {
     ticket: Option<Ticket>,
     /// Tells whether the thread that polls a request may block.
     pub(crate) may_block: fn() -> bool,
+    /// That of the next or the current request.
+    barrier: Barrier,
 }
 
 impl SessionHandle {
@@ -63,6 +67,7 @@ impl SessionHandle {
             session: Arc::new(Mutex::new(session)),
             ticket: None,
             may_block: || false,
+            barrier: Barrier::New,
         }
     }
 
@@ -87,9 +92,16 @@ impl SessionHandle {
         confirmed.map_err(|error| Reply::Ended(error.to_string()))
     }
 
+    /// Spares the next request the proof that this node is still the writer, if it only reads. The
+    /// last one must have had that proof, or shared it.
+    pub(crate) fn share_barrier(&mut self) {
+        self.barrier = Barrier::Shared;
+    }
+
     /// A caller that drops the future must [close](Self::close) the session.
     pub(crate) async fn run(&mut self, request: Request) -> Reply {
         let reply = self.run_steps(request).await;
+        self.barrier = Barrier::New;
         let Some(time) = &self.pace.virtual_time else {
             return reply;
         };
@@ -152,6 +164,7 @@ impl SessionHandle {
     }
 
     async fn step_in_turn(&mut self) -> Result<(), StepError> {
+        self.barrier = Barrier::New;
         let (waiter, mut done) = oneshot::channel();
         let step = self.step(waiter, None);
         let work = Box::new(move |turn| step.run(Admission::Granted(turn)));
@@ -174,6 +187,7 @@ impl SessionHandle {
             threads: self.threads.clone(),
             thread,
             waiter,
+            barrier: self.barrier,
         }
     }
 
@@ -200,23 +214,41 @@ struct Step {
     threads: Threads,
     thread: Option<Guard>,
     waiter: Waiter,
+    barrier: Barrier,
 }
 
 impl Step {
     /// Returns the writer's turn if the session has finished with it.
     fn run(self, admission: Admission) -> Option<Turn> {
         let released = self.session.lock().step(admission);
-        let need = self.session.lock().need();
+        let needs_confirmation = self.needs_confirmation();
         // A session that ends right after its reply must free everything at once.
         drop(self.session);
         drop(self.thread);
-        if need == Need::Confirmation {
+        if needs_confirmation {
             // Asking from here spares the session's task a wakeup.
             self.confirmations.request(&self.threads, self.waiter);
-        } else {
+            return released;
+        }
+        let wake = || {
             // The session may have ended.
             let _ = self.waiter.send(Ok(()));
+        };
+        match released {
+            // The next writer is waiting for this thread.
+            Some(_) => wake(),
+            None => continue_here(wake),
         }
         released
+    }
+
+    fn needs_confirmation(&self) -> bool {
+        let session = self.session.lock();
+        // The time tells the guest something from outside, so the data must be at least as new.
+        let is_covered = self.barrier == Barrier::Shared
+            && !session.in_transaction()
+            && !session.context.pace.has_read_clock()
+            && self.confirmations.are_all_durable();
+        session.need() == Need::Confirmation && !is_covered
     }
 }

@@ -5,7 +5,7 @@
 //! number of those calls takes the place of the machine's clocks.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_os::thread::cpu_nanos;
@@ -56,6 +56,8 @@ pub(super) struct Pace {
     began: Mutex<Instant>,
     /// The CPU time of its finished steps.
     used_nanos: AtomicU64,
+    /// Whether it has asked for the time.
+    has_read_clock: AtomicBool,
     /// `None` between steps.
     running: Mutex<Option<Running>>,
 }
@@ -107,6 +109,7 @@ impl Pace {
             limit,
             began: Mutex::new(Instant::now()),
             used_nanos: AtomicU64::new(0),
+            has_read_clock: AtomicBool::new(false),
             running: Mutex::default(),
         }
     }
@@ -114,9 +117,20 @@ impl Pace {
     pub(super) fn begin_request(&self) {
         *self.began.lock() = Instant::now();
         self.used_nanos.store(0, Ordering::Relaxed);
+        self.has_read_clock.store(false, Ordering::Relaxed);
         if let Some(time) = &self.virtual_time {
             time.begin_request();
         }
+    }
+
+    /// Returns the virtual time, if there is one, to a request that reads the clock.
+    pub(super) fn read_clock(&self) -> Option<Arc<VirtualTime>> {
+        self.has_read_clock.store(true, Ordering::Relaxed);
+        self.virtual_time.clone()
+    }
+
+    pub(super) fn has_read_clock(&self) -> bool {
+        self.has_read_clock.load(Ordering::Relaxed)
     }
 
     pub(super) fn begin_step(self: &Arc<Self>) -> Paced {

@@ -405,7 +405,9 @@ impl Session {
             Request::Script(sql) => self.script(sql),
             Request::Import(step) => self.import(step),
             Request::Export => self.export(),
-            Request::Open(_) | Request::Close | Request::Renew => Err(Failure::Unexpected),
+            Request::Open(_) | Request::Close | Request::Renew | Request::ShareBarrier => {
+                Err(Failure::Unexpected)
+            }
         };
         let released = self.release_turn();
         drop(paced);

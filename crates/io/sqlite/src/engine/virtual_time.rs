@@ -46,9 +46,10 @@ impl VirtualTime {
         }
     }
 
-    /// Returns the virtual time of the session for which this thread works, if it has one.
+    /// Returns the virtual time of the session for which this thread works, if it has one. Whatever
+    /// reads the machine's clock asks this first, so it counts as reading the clock.
     pub(super) fn current() -> Option<Arc<Self>> {
-        Context::with_current(|context| context.pace.virtual_time.clone()).flatten()
+        Context::with_current(|context| context.pace.read_clock()).flatten()
     }
 
     pub(super) fn wall(&self) -> Timestamp {

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{
     DatabaseConnection, DatabaseError, DatabaseFuture, SqlCounters, SqlRows, SqlValue, StoreMishap,
 };
 use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Gateway;
@@ -35,6 +37,8 @@ pub struct Connection {
     /// What an injected fault does to the next request.
     mishap: Option<StoreMishap>,
     may_block: fn() -> bool,
+    /// That of the next request.
+    barrier: Barrier,
 }
 
 impl Connection {
@@ -42,11 +46,13 @@ impl Connection {
         gateway: Arc<Gateway>,
         source: Source,
         memory_limit: u64,
+        runtime: Handle,
     ) -> Result<Self, DatabaseError> {
         let profile = Profile {
             source,
             memory_limit,
             settings: Settings::new(),
+            runtime,
         };
         let link = Link::open(&gateway, &profile, Instant::now() + OPEN_TIMEOUT).await?;
         Ok(Self {
@@ -58,6 +64,7 @@ impl Connection {
             has_unconfirmed_counters: false,
             mishap: None,
             may_block: || false,
+            barrier: Barrier::New,
         })
     }
 
@@ -137,6 +144,7 @@ impl Connection {
     async fn send(&mut self, request: Request, control: Control) -> Result<Output, DatabaseError> {
         self.counters.cpu_nanos = 0;
         let mut mishap = self.mishap.take();
+        let barrier = std::mem::take(&mut self.barrier);
         if request.size() > REQUEST_BYTES_MAX {
             return Err(DatabaseError::Statement(format!(
                 "a statement and its parameters may have at most {REQUEST_BYTES_MAX} bytes"
@@ -153,6 +161,9 @@ impl Connection {
                 None => Link::open(&self.gateway, &self.profile, began + OPEN_TIMEOUT).await?,
             };
             link.may_block = self.may_block;
+            if barrier == Barrier::Shared {
+                link.share_barrier();
+            }
             self.tracker.sending(call);
             let mut reply = match mishap {
                 None => link.exchange(&request).await,
@@ -207,6 +218,10 @@ impl DatabaseConnection for Connection {
 
     fn could_borrow_thread(&self, sql: &str) -> bool {
         self.link.as_ref().is_some_and(Link::is_direct) && may_be_brief(sql, self.in_transaction())
+    }
+
+    fn share_barrier(&mut self) {
+        self.barrier = Barrier::Shared;
     }
 
     fn confirm_counters(&mut self) -> DatabaseFuture<'_, ()> {

@@ -63,6 +63,12 @@ impl Direct {
         }
     }
 
+    pub(super) fn share_barrier(&self) {
+        if let State::Idle { session, .. } = &mut *self.state.lock() {
+            session.handle().share_barrier();
+        }
+    }
+
     pub(super) async fn exchange(
         &mut self,
         gateway: &Gateway,

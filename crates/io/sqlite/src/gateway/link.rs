@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::{Reason, Revision, Uid};
+use coracle_engine::{ClusterRecord, SHARED_BARRIERS_LEVEL};
 use coracle_runtime::{DatabaseError, OpenError};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::direct::Direct;
@@ -39,6 +41,8 @@ pub(super) struct Profile {
     pub(super) source: Source,
     pub(super) memory_limit: u64,
     pub(super) settings: Settings,
+    /// Drives the streams that the client dials.
+    pub(super) runtime: Handle,
 }
 
 /// Why an attempt to begin a session failed.
@@ -111,6 +115,12 @@ pub(super) struct Link {
     reusable: Option<Reusable>,
     /// Whether the session's last request came from an earlier connection.
     needs_renewal: bool,
+    /// Whether the last reply, outside a transaction, has shown that the writer was current.
+    has_barrier: bool,
+    /// Whether the next request shares that barrier.
+    shares_barrier: bool,
+    /// Whether the other end knows [`Request::ShareBarrier`]. `None` until that matters.
+    knows_sharing: Option<bool>,
 }
 
 impl Link {
@@ -142,7 +152,7 @@ impl Link {
         let stream = match gateway.pool.take(&route.node, &route.target) {
             Some(stream) => stream,
             None => Stream {
-                transport: dial(gateway, &*member, &mut route).await?,
+                transport: dial(gateway, &*member, &mut route, &profile.runtime).await?,
                 session: None,
             },
         };
@@ -154,6 +164,9 @@ impl Link {
             memory_limit: profile.memory_limit,
             reusable: stream.session,
             needs_renewal: false,
+            has_barrier: false,
+            shares_barrier: false,
+            knows_sharing: None,
         };
         if let Some(session) = stream.session {
             let fits = session.memory_limit == profile.memory_limit && profile.settings.is_empty();
@@ -192,9 +205,27 @@ impl Link {
         matches!(self.transport, Transport::Direct(_))
     }
 
+    /// Lets the next request share the barrier of the last one, if that has one.
+    pub(super) fn share_barrier(&mut self) {
+        // A worker does not know the version of its relay.
+        if !self.has_barrier || self.route.claim.is_none() {
+            return;
+        }
+        let has_level = || {
+            let level = self
+                .gateway
+                .member()
+                .map(|member| ClusterRecord::level_of(&member.state()));
+            level.is_ok_and(|level| level >= SHARED_BARRIERS_LEVEL)
+        };
+        self.shares_barrier = self.is_direct() || *self.knows_sharing.get_or_insert_with(has_level);
+    }
+
     /// Sends a request at most once. After `Ended` or `Lost`, the link must be dropped.
     pub(super) async fn exchange(&mut self, request: &Request) -> Reply {
         self.reusable = None;
+        self.has_barrier = false;
+        let shares_barrier = std::mem::take(&mut self.shares_barrier);
         let end_reason = self.transport.end_reason(&self.route.node);
         if let Some(reason) = end_reason.or_else(|| self.route.obstacle(&self.gateway)) {
             return Reply::Ended(reason);
@@ -206,6 +237,8 @@ impl Link {
                 Transport::Direct(direct) => {
                     if needs_renewal {
                         direct.renew();
+                    } else if shares_barrier {
+                        direct.share_barrier();
                     }
                     let reply = direct.exchange(&self.gateway, request.clone(), self.may_block);
                     return Ok(reply.await);
@@ -214,6 +247,9 @@ impl Link {
             if needs_renewal {
                 let renewal = Frame::new(&Request::Renew);
                 channel.send_both(&renewal, &Frame::new(request)).await?;
+            } else if shares_barrier {
+                let sharing = Frame::new(&Request::ShareBarrier);
+                channel.send_both(&sharing, &Frame::new(request)).await?;
             } else {
                 channel.send(&Frame::new(request)).await?;
             }
@@ -240,6 +276,8 @@ impl Link {
 
     /// Notes what a reply says about reusing this session, or the others of its database.
     fn note(&mut self, reply: &Reply) {
+        self.has_barrier =
+            matches!(reply, Reply::Ran(ran) if ran.is_confirmed && !ran.in_transaction);
         match reply {
             Reply::Ran(ran) if ran.is_reusable => {
                 self.reusable = Some(Reusable {
@@ -364,12 +402,13 @@ async fn dial(
     gateway: &Arc<Gateway>,
     member: &dyn Member,
     route: &mut Route,
+    runtime: &Handle,
 ) -> Result<Transport, Setback> {
     if member.volumes_of(&route.node).is_some() {
         return Ok(Transport::Direct(Direct::default()));
     }
     // A socket belongs to the runtime that creates it.
-    let dialing = gateway.runtime.spawn(member.dial(&route.node));
+    let dialing = runtime.spawn(member.dial(&route.node));
     tokio::select! {
         biased;
         dialed = dialing => {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use coracle_api::Uid;
 use coracle_engine::worker::is_own_pod;
 use coracle_runtime::{ByteStream, DatabaseError};
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -16,7 +17,7 @@ use super::limits::granted_memory;
 use super::link::{Link, Profile, Source};
 use super::local::{Local, SESSION_IDLE_TIMEOUT, TRANSFER_TIMEOUT, idle_for};
 use super::pool::UNUSED_TIMEOUT;
-use crate::engine::{Database, RECALLED};
+use crate::engine::{Continuable, Database, RECALLED};
 use crate::protocol::{
     Channel, Frame, OPEN_BYTES_MAX, Open, REQUEST_BYTES_MAX, Reply, Request, Target,
 };
@@ -36,12 +37,18 @@ pub enum Peer {
 }
 
 impl Gateway {
-    /// Serves a stream in the background, until it closes.
-    pub fn serve(self: &Arc<Self>, stream: ByteStream, peer: Peer) {
-        let serving: BoxFuture<'static, io::Result<()>> =
-            Box::pin(serve_stream(Arc::clone(self), Channel::new(stream), peer));
+    /// Serves a stream in the background, until it closes. `transport` carries the stream's bytes,
+    /// and runs along with it, so that a message needs no further task.
+    pub fn serve(
+        self: &Arc<Self>,
+        stream: ByteStream,
+        transport: BoxFuture<'static, ()>,
+        peer: Peer,
+    ) {
+        let serving = serve_stream(Arc::clone(self), Channel::new(stream), peer);
         // An error only says that the stream has ended.
-        self.runtime.spawn(serving);
+        let both = join(transport, serving).map(drop);
+        self.runtime.spawn(Continuable::new(Box::pin(both)));
     }
 }
 
@@ -78,6 +85,10 @@ async fn serve_stream(gateway: Arc<Gateway>, mut channel: Channel, peer: Peer) -
                         continue;
                     }
                     return Ok(());
+                }
+                Ok(Ok(Request::ShareBarrier)) => {
+                    backend.share_barrier();
+                    continue;
                 }
                 Ok(request) => unless_closed(&mut channel, backend.handle(request?)).await?,
                 Err(_) => Reply::Ended(idle_for(patience)),
@@ -167,6 +178,12 @@ impl Backend {
         }
     }
 
+    fn share_barrier(&mut self) {
+        if let Self::Local(local) = self {
+            local.handle().share_barrier();
+        }
+    }
+
     fn release_result(&mut self) {
         if let Self::Local(local) = self {
             local.handle().session().release_result();
@@ -211,6 +228,7 @@ impl Relay {
             },
             memory_limit,
             settings: open.settings,
+            runtime: gateway.runtime.clone(),
         };
         let deadline = Instant::now() + OPEN_TIMEOUT.saturating_sub(RELAY_MARGIN);
         let link = Link::open(gateway, &profile, deadline).await;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use coracle_runtime::ContainerId;
+use coracle_runtime::barrier::BarrierSharing;
 use coracle_sandbox::replicated::LockHolder;
 use wasmtime::{AsContext as _, Store, UpdateDeadline};
 use wasmtime_wasi::p1::WasiP1Ctx;
@@ -13,8 +14,8 @@ use wasmtime_wasi_http::WasiHttpCtx;
 
 use crate::cpu::account::Account;
 use crate::cpu::slices;
-use crate::guest::handles;
 use crate::guest::{Guest, PodGuest, RESOURCES_MAX, States, fuel_left, refuel};
+use crate::guest::{barrier, handles};
 use crate::limiter::Limiter;
 use crate::memory::InstanceMemory;
 use crate::network::flow::{GuestIn, GuestOut};
@@ -173,6 +174,7 @@ impl Environment {
             account: Arc::clone(account),
             observer: Arc::clone(&self.observer),
             call: None,
+            barrier: BarrierSharing::default(),
             handle_charge: handles::HandleCharge::default(),
             head_bytes: 0,
             fuel: 0,
@@ -182,6 +184,7 @@ impl Environment {
         let mut store = Store::new(&code.flavor.engine, Guest::of_pod(guest));
         store.limiter_async(|guest| &mut guest.memory);
         handles::limit(&mut store);
+        barrier::observe(&mut store);
         if let Some(limit) = account.memory.limit() {
             // The host copies a call's arguments. This limit keeps a guest from multiplying its
             // memory by naming the same bytes repeatedly.
@@ -200,6 +203,8 @@ impl Environment {
         store.epoch_deadline_callback(move |mut context| {
             #[cfg(feature = "diagnostics")]
             crate::guest::sample_stack(context.as_context());
+            // The guest cannot notice a tick, and it keeps its store while it yields.
+            context.data_mut().barrier.declare_silent();
             handles::charge_resources(context.data_mut())?;
             let left = fuel_left(context.as_context())?;
             context.data_mut().charge_fuel_down_to(left)?;

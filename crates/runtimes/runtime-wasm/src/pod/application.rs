@@ -171,7 +171,14 @@ impl PodWorker {
             let states = self
                 .states(
                     program.imports(),
-                    ContainerHandle::new(&own, &account, sandbox, spec, &variables),
+                    ContainerHandle::new(
+                        &own,
+                        &account,
+                        &self.shared.services,
+                        sandbox,
+                        spec,
+                        &variables,
+                    ),
                 )
                 .await?;
             let mut mounts = Mounts::default();

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use coracle_api::Uid;
+use coracle_runtime::barrier::{Barrier, DataSource};
 use coracle_runtime::{
-    DatabaseConnection, DatabaseError, DatabaseHost, SqlCounters, SqlRows, SqlValue,
+    DatabaseConnection, DatabaseError, DatabaseHost, SqlCounters, SqlRows, SqlValue, StreamDriver,
 };
 use tokio::sync::Mutex;
 
@@ -45,19 +46,29 @@ impl Database {
         pod: &Uid,
         label: &str,
         account: Arc<Account>,
+        driver: StreamDriver,
     ) -> Result<Self, DatabaseError> {
         if label.len() > LABEL_BYTES_MAX {
             return Err(DatabaseError::NoSuchDatabase);
         }
         let held = account.memory.hold(CONNECTION_BYTES);
         let held = held.map_err(|error| DatabaseError::Unavailable(error.to_string()))?;
-        let mut connection = host.open(pod, label, account.memory.limit()).await?;
+        let mut connection = host
+            .open(pod, label, account.memory.limit(), driver)
+            .await?;
         connection.lend_thread(slices::has_own_thread);
         Ok(Self(Arc::new(Shared {
             connection: Mutex::new(connection),
             account,
             _held: held,
         })))
+    }
+
+    /// Identifies the connection for [`Guest::call_source`](crate::Guest::call_source).
+    pub fn source(&self) -> DataSource {
+        DataSource::Database {
+            connection: Arc::as_ptr(&self.0).addr(),
+        }
     }
 
     /// Runs one statement. Dropping the future cancels it, and rolls back the open transaction.
@@ -69,6 +80,7 @@ impl Database {
         &self,
         sql: String,
         parameters: Vec<SqlValue>,
+        barrier: Barrier,
     ) -> Result<QueryResult, DatabaseError> {
         let account = &self.0.account;
         let request = account.memory.hold(sql.len() + size(&parameters));
@@ -81,6 +93,9 @@ impl Database {
         }
         if connection.could_borrow_thread(&sql) {
             slices::has_files().await;
+        }
+        if barrier == Barrier::Shared {
+            connection.share_barrier();
         }
         let rows = connection.execute(sql, parameters).await;
         account.charge_cpu(connection.counters().cpu_nanos);

@@ -11,9 +11,10 @@ use std::{fmt, io, mem};
 
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_os::watch;
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{
     ContainerId, ContainerSpec, DatabaseError, KeyValueCall, KeyValueError, KeyValueFuture,
-    LOOPBACK_PORTS_MAX, RuntimeEvent, RuntimeHost, Sandbox,
+    LOOPBACK_PORTS_MAX, RuntimeEvent, RuntimeHost, Sandbox, StreamDriver,
 };
 use coracle_sandbox::usage::Full;
 use coracle_telemetry::host_span;
@@ -23,6 +24,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
 use crate::cpu::account::Account;
+use crate::cpu::placement::Spawner;
 use crate::memory::ContainerMemory;
 use crate::router::membership::Membership;
 use crate::termination::TerminationRequest;
@@ -239,6 +241,7 @@ struct Handle {
     /// It is weak, because a host program may keep a handle after the container has exited.
     account: Weak<Account>,
     memory: ContainerMemory,
+    services: Spawner,
     namespace: String,
     pod: String,
     service_account: String,
@@ -262,6 +265,7 @@ impl ContainerHandle {
     pub(crate) fn new(
         platform: &Arc<Platform>,
         account: &Arc<Account>,
+        services: &Spawner,
         sandbox: &Sandbox,
         spec: &ContainerSpec,
         env: &[(String, String)],
@@ -270,6 +274,7 @@ impl ContainerHandle {
             platform: Arc::clone(platform),
             account: Arc::downgrade(account),
             memory: ContainerMemory(Arc::clone(&account.memory)),
+            services: services.clone(),
             namespace: sandbox.namespace.clone(),
             pod: sandbox.name.clone(),
             service_account: sandbox.service_account.clone(),
@@ -356,7 +361,7 @@ impl ContainerHandle {
     ///
     /// A [component](Self::component) can access only the buckets that its application grants it.
     #[doc(hidden)]
-    pub fn key_value(&self, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
+    pub fn key_value(&self, bucket: &str, call: KeyValueCall, barrier: Barrier) -> KeyValueFuture {
         let name = if bucket.is_empty() { "default" } else { bucket };
         let component = self.0.platform.hosts.component.as_ref();
         if Capability::KeyValue.is_denied_by(self.annotations().get(DENIED_CAPABILITIES))
@@ -365,7 +370,8 @@ impl ContainerHandle {
             return Box::pin(std::future::ready(Err(KeyValueError::AccessDenied)));
         }
         let mut span = host_span(span_name(&call)).with("db.namespace", name);
-        let pending = self.0.platform.host.key_value(self.uid(), bucket, call);
+        let host = &self.0.platform.host;
+        let pending = host.key_value(self.uid(), bucket, call, barrier);
         if !span.is_active() {
             return pending;
         }
@@ -401,7 +407,14 @@ impl ContainerHandle {
         }
         let account = self.0.account.upgrade();
         let account = account.ok_or(DatabaseError::AccessDenied)?;
-        Database::open(platform.host.databases()?, self.uid(), label, account).await
+        // Any other runtime may be the host program's, which need not serve sockets.
+        let driver = if self.0.services.is_current() {
+            StreamDriver::Caller
+        } else {
+            StreamDriver::Member
+        };
+        let host = platform.host.databases()?;
+        Database::open(host, self.uid(), label, account, driver).await
     }
 
     /// Writes a line to the container's log. This waits if an attached client has stopped reading.

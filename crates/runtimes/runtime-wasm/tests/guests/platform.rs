@@ -1,9 +1,10 @@
 //! Interfaces beyond WASI's core: configuration, logging, and the pod's lifecycle.
 
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{ContainerId, PodMetadata, RuntimeCommand};
 use coracle_test_targets::needs_wasm_targets;
 
-use crate::support::{POD, World};
+use crate::support::{FIXED_BUCKET, POD, World};
 
 fn pairs<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
     pairs
@@ -100,6 +101,32 @@ fn a_component_reports_readiness_and_repeats_are_suppressed() {
     world.send(RuntimeCommand::StopContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 1);
     assert_eq!(world.host.readiness_reports(), [false, true]);
+}
+
+#[needs_wasm_targets]
+#[test]
+fn reads_share_a_barrier_until_the_guest_makes_another_call_or_one_fails() {
+    let world = World::new();
+    for (between, expected) in [
+        ("nothing", Barrier::Shared),
+        ("computing", Barrier::Shared),
+        ("clock", Barrier::New),
+        ("sleep", Barrier::New),
+        ("output", Barrier::New),
+        ("set", Barrier::New),
+    ] {
+        let id = world.launch_component("keys", |spec| {
+            spec.id.container = between.to_owned();
+            spec.args = [FIXED_BUCKET, "get-around", "a", between]
+                .map(str::to_owned)
+                .into();
+        });
+        assert_eq!(world.exit(&id).code, 0);
+        let barriers = std::mem::take(&mut *world.host.barriers.lock().unwrap());
+        assert_eq!(barriers[0], Barrier::New, "{between}");
+        let last_two = [expected, Barrier::Shared];
+        assert!(barriers.ends_with(&last_two), "{between}: {barriers:?}");
+    }
 }
 
 /// Starts a guest, and waits until its read has reached a store that does not answer.

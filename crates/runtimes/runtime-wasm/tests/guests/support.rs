@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, LazyLock, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use coracle_api::Uid;
+use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{
     ByteStream, Connecting, ContainerId, ContainerSpec, Destination, Exit, KeyValueCall,
     KeyValueError, KeyValueFuture, KeyValueResponse, LogStream, OpenError, OpenPort, ProbeAction,
@@ -47,6 +48,8 @@ pub(crate) struct Host {
     exists: OnceLock<mpsc::Sender<()>>,
     /// A connection to [`GATE`] waits here, and is refused.
     gate: Arc<Gate>,
+    /// Those of the calls to the bucket [`FIXED_BUCKET`].
+    pub(crate) barriers: Mutex<Vec<Barrier>>,
     pub(crate) first_client: Mutex<Option<FirstClient>>,
 }
 
@@ -59,6 +62,8 @@ impl std::fmt::Debug for FirstClient {
     }
 }
 
+/// A bucket whose keys all have one value, and whose writes fail.
+pub(crate) const FIXED_BUCKET: &str = "fixed";
 /// A port that responds only when the test allows it.
 pub(crate) const GATE: u16 = 5000;
 /// A port that accepts connections and never responds.
@@ -151,8 +156,27 @@ impl coracle_runtime::TestHost for Host {
         })
     }
 
-    /// Opens every bucket. Any other call waits at the gate, and then fails.
-    fn key_value(&self, _from: &Uid, _bucket: &str, call: KeyValueCall) -> KeyValueFuture {
+    /// Opens every bucket. Any other call waits at the gate and then fails, except in
+    /// [`FIXED_BUCKET`].
+    fn key_value(
+        &self,
+        _from: &Uid,
+        bucket: &str,
+        call: KeyValueCall,
+        barrier: Barrier,
+    ) -> KeyValueFuture {
+        if bucket == FIXED_BUCKET {
+            self.barriers.lock().unwrap().push(barrier);
+            return Box::pin(async move {
+                // A guest waits for a new barrier.
+                tokio::task::yield_now().await;
+                match call {
+                    KeyValueCall::Open => Ok(KeyValueResponse::Done),
+                    KeyValueCall::Get(_) => Ok(KeyValueResponse::Values(vec![Some("x".into())])),
+                    _ => Err(KeyValueError::Other("it is read-only".to_owned())),
+                }
+            });
+        }
         let gate = Arc::clone(&self.gate);
         Box::pin(async move {
             if matches!(call, KeyValueCall::Open) {

@@ -7,7 +7,7 @@ use coracle_api::Uid;
 use coracle_runtime::activity::StoreOutcome;
 use coracle_runtime::{
     DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, Footprint, SqlCounters,
-    SqlRows, SqlValue, StoreMishap,
+    SqlRows, SqlValue, StoreMishap, StreamDriver,
 };
 
 use super::{Caller, NodeStores, Request, excerpt, list, quoted};
@@ -33,8 +33,9 @@ impl DatabaseHost for Databases {
         pod: &Uid,
         label: &str,
         memory_limit: Option<u64>,
+        driver: StreamDriver,
     ) -> DatabaseFuture<'static, Box<dyn DatabaseConnection>> {
-        let opening = Arc::clone(&self.inner).open(pod, label, memory_limit);
+        let opening = Arc::clone(&self.inner).open(pod, label, memory_limit, driver);
         let Some(caller) = self.stores.clone().caller(pod) else {
             return opening;
         };
@@ -106,6 +107,10 @@ impl DatabaseConnection for Connection {
 
     fn could_borrow_thread(&self, sql: &str) -> bool {
         self.inner.could_borrow_thread(sql)
+    }
+
+    fn share_barrier(&mut self) {
+        self.inner.share_barrier();
     }
 
     fn confirm_counters(&mut self) -> DatabaseFuture<'_, ()> {

@@ -18,6 +18,7 @@ use coracle_routes::types::{
 };
 use coracle_runtime::{ByteStream, DatabaseError, DatabaseHost};
 use coracle_store::View;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
 use crate::api_server::ApiServer;
@@ -44,7 +45,11 @@ impl Databases {
         Err(DatabaseError::NotBuilt)
     }
 
-    pub(crate) fn accept(&self, _: Option<String>) -> Result<ByteStream, DatabaseError> {
+    pub(crate) fn accept(
+        &self,
+        _: Option<String>,
+        _: impl FnOnce(ByteStream) -> BoxFuture<'static, ()>,
+    ) -> Result<(), DatabaseError> {
         Err(DatabaseError::NotBuilt)
     }
 
@@ -72,7 +77,7 @@ impl Databases {
         _: &UserInfo,
         _: u64,
         _: BoxStream<'static, Result<Bytes, Status>>,
-        _: futures_util::future::BoxFuture<'_, Result<(), Status>>,
+        _: BoxFuture<'_, Result<(), Status>>,
     ) -> Result<(), Status> {
         match claim {}
     }

@@ -448,3 +448,63 @@ fn a_namespace_with_many_busy_databases_leaves_room_for_another() {
     second.reply();
     assert_eq!(text(excess.reply()), "");
 }
+
+/// Returns a session that has passed a barrier. From then on, every confirmation needs a verdict.
+fn behind_barrier(database: &Replicating) -> SessionHandle {
+    let mut session = database.node.open();
+    assert_eq!(text(execute(&mut session, "SELECT a FROM t", &[])), "0");
+    let has_majority = &database.volume.backend().has_majority;
+    has_majority.store(false, Ordering::Relaxed);
+    session
+}
+
+#[test]
+fn twenty_reads_that_share_a_barrier_need_no_confirmation_but_the_next_one_does() {
+    let database = Replicating::settled();
+    let mut session = behind_barrier(&database);
+    let mut reads = Pending(Box::pin(async move {
+        for _ in 0..20 {
+            session.share_barrier();
+            let reply = session.run(statement("SELECT count(*) FROM t")).await;
+            assert_eq!(text(reply), "1");
+        }
+        session.run(statement("SELECT a FROM t")).await
+    }));
+    let waiting = &database.volume.backend().waiting;
+    until(|| {
+        assert!(reads.poll().is_none(), "the last read did not wait");
+        !waiting.lock().as_ref().unwrap().is_empty()
+    });
+    database.decide(Ok(()));
+    assert_eq!(text(reads.reply()), "0");
+}
+
+#[test]
+fn a_statement_that_writes_or_reads_the_clock_shares_no_barrier() {
+    for sql in [
+        "SELECT a, unixepoch() FROM t",
+        "SELECT CURRENT_TIMESTAMP",
+        "DELETE FROM t WHERE a = 7",
+        "INSERT INTO t VALUES (1)",
+    ] {
+        let database = Replicating::settled();
+        let mut session = behind_barrier(&database);
+        session.share_barrier();
+        let mut pending = Pending::start(session, statement(sql));
+        database.decide(FAILURE);
+        assert!(matches!(pending.reply(), Reply::Lost(_)), "{sql}");
+    }
+}
+
+#[test]
+fn a_read_that_shares_a_barrier_still_waits_for_a_commit_that_is_not_durable() {
+    let database = Replicating::settled();
+    let mut session = behind_barrier(&database);
+    let _write = Pending::start(database.node.open(), insert(1));
+    database.until_held();
+    session.share_barrier();
+    let mut read = database.run_until_waiting(session, statement("SELECT count(*) FROM t"));
+    database.decide(FAILURE);
+    database.decide(FAILURE);
+    assert!(matches!(read.reply(), Reply::Lost(_)));
+}

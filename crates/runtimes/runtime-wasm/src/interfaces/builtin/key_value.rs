@@ -1,6 +1,7 @@
 //! `wasi:keyvalue`. Calls are forwarded to the host, and a bucket handle is just a name.
 
 use bytes::Bytes;
+use coracle_runtime::barrier::DataSource;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use wasmtime::StoreContextMut;
 use wasmtime::component::{
@@ -62,7 +63,18 @@ type Context<'a> = StoreContextMut<'a, Guest>;
 type Prepared<F> = (Resource<Bucket>, Result<KeyValueCall, KeyValueError>, F);
 
 pub(super) fn interface() -> Interface {
-    Interface::new([STORE, ATOMICS, BATCH], link, |_| KeyValue)
+    Interface::new([STORE, ATOMICS, BATCH], link, |_| KeyValue).with_data_sources()
+}
+
+async fn send(
+    guest: &mut Guest,
+    caller: Getter<KeyValue>,
+    bucket: &str,
+    call: KeyValueCall,
+) -> Result<KeyValueResponse, KeyValueError> {
+    let container = caller(guest).container.clone();
+    let run = |barrier| container.key_value(bucket, call, barrier);
+    guest.call_source(DataSource::KeyValue, run).await
 }
 
 /// Links a function that makes a single key-value call.
@@ -79,11 +91,10 @@ where
 {
     instance.func_wrap_async(name, move |mut guest: Context<'_>, parameters: P| {
         Box::new(async move {
-            let caller = caller(guest.data_mut());
+            let guest = guest.data_mut();
             let (bucket, call, convert) = prepare(parameters);
-            let name = &caller.table.get(&bucket)?.name;
-            let pending = call.map(|call| caller.container.key_value(name, call));
-            let response = async { pending?.await }.await;
+            let name = caller(guest).table.get(&bucket)?.name.clone();
+            let response = async { send(guest, caller, &name, call?).await }.await;
             Ok((response.and_then(convert).map_err(Error::from),))
         })
     })
@@ -103,11 +114,11 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
     )?;
     store.func_wrap_async("open", move |mut guest: Context<'_>, (name,): (String,)| {
         Box::new(async move {
-            let caller = caller(guest.data_mut());
-            if let Err(error) = caller.container.key_value(&name, KeyValueCall::Open).await {
+            let guest = guest.data_mut();
+            if let Err(error) = send(guest, caller, &name, KeyValueCall::Open).await {
                 return Ok((Err(Error::from(error)),));
             }
-            Ok((Ok(caller.table.push(Bucket { name })?),))
+            Ok((Ok(caller(guest).table.push(Bucket { name })?),))
         })
     })?;
     link_call(&mut store, caller, "[method]bucket.get", |(bucket, key)| {
