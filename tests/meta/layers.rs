@@ -343,6 +343,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "base",
             "controllers",
             "engine",
+            "key-value",
             "node",
             "raft",
             "runtime",

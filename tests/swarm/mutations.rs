@@ -8,7 +8,7 @@ use coracle_swarm::Mutation;
 use coracle_swarm::seeds::Plan;
 
 /// Every mutation, with the first seed that exposes it.
-const CAUGHT: [(Mutation, u64); 34] = [
+const CAUGHT: [(Mutation, u64); 36] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::AckBeforeFsync, 20),
     (Mutation::AnswerBeforeCommit, 1),
@@ -45,6 +45,8 @@ const CAUGHT: [(Mutation, u64); 34] = [
     // members that it knows are gone.
     (Mutation::TokenNotSpent, 7),
     (Mutation::KeysForLeavingMember, 3),
+    (Mutation::BarrierOutlivesRequest, 1),
+    (Mutation::BarrierOutlivesHostCall, 1),
 ];
 
 /// How many seeds are tried, starting at the recorded one. A change in the random draws shifts the

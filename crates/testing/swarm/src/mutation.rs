@@ -80,11 +80,15 @@ pub enum Mutation {
     TokenNotSpent,
     /// The keys are replaced while a removed member still receives the log.
     KeysForLeavingMember,
+    /// A reused instance shares a barrier with its previous request.
+    BarrierOutlivesRequest,
+    /// A guest still shares a barrier after a host call that has told it something.
+    BarrierOutlivesHostCall,
 }
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 36] = [
         Self::SkippedFsync,
         Self::AckBeforeFsync,
         Self::AnswerBeforeCommit,
@@ -119,6 +123,8 @@ impl Mutation {
         Self::BlindJoin,
         Self::TokenNotSpent,
         Self::KeysForLeavingMember,
+        Self::BarrierOutlivesRequest,
+        Self::BarrierOutlivesHostCall,
     ];
 
     /// Whether only a run with volumes and images can reveal this mutation.
@@ -131,6 +137,14 @@ impl Mutation {
                 | Self::ExitReportedEarly
                 | Self::ImageNotSynced
                 | Self::FetchedImageDropped
+        )
+    }
+
+    /// Whether only guests can reveal this mutation.
+    pub(crate) fn needs_guests(self) -> bool {
+        matches!(
+            self,
+            Self::BarrierOutlivesRequest | Self::BarrierOutlivesHostCall
         )
     }
 

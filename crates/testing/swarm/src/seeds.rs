@@ -254,6 +254,9 @@ impl<'a> Run<'a> {
             if next == operation {
                 self.operate();
                 self.administer();
+                if self.plan.has_guests {
+                    self.c.world.request_guest();
+                }
                 operation = next + self.jittered(self.plan.operation_every);
             } else if next == fault {
                 self.inject();

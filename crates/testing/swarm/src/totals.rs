@@ -156,10 +156,14 @@ pub enum Class {
     AddressLeases,
     /// Transactions of updates that a concurrent write overtook.
     UpdateConflicts,
+    /// Acknowledged writes of guests to the key-value store.
+    KeyWrites,
+    /// Reads of guests that shared the barrier of an earlier call.
+    SharedBarriers,
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 75] = [
+const NAMES: [(Class, &str); 77] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -235,6 +239,8 @@ const NAMES: [(Class, &str); 75] = [
     (Class::SettingsChanges, "settings changed"),
     (Class::AddressLeases, "leases of the address"),
     (Class::UpdateConflicts, "conflicts of updates"),
+    (Class::KeyWrites, "writes of keys"),
+    (Class::SharedBarriers, "reads with a shared barrier"),
 ];
 
 /// The counts of occurrences, by class.

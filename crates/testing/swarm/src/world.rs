@@ -8,6 +8,7 @@
 mod address;
 mod admin;
 mod controller;
+mod guests;
 mod keyring;
 mod machine;
 mod member;
@@ -384,6 +385,7 @@ pub(crate) struct World {
     /// How webhooks answer, by name.
     pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
     pub(crate) history: History,
+    pub(crate) guests: guests::Guests,
     pub(crate) timelines: Timelines,
     pub(crate) trace: Trace,
     /// How many events have happened.
@@ -444,6 +446,7 @@ impl World {
             scripts: BTreeMap::new(),
             webhooks: BTreeMap::new(),
             history: History::default(),
+            guests: guests::Guests::new(seed),
             timelines: Timelines::default(),
             trace: Trace::keeping(trace_lines),
             steps: 0,

@@ -142,6 +142,7 @@ impl Run<'_> {
             );
         }
         self.c.history().check_linearizable();
+        self.c.world.guests.check_linearizable();
     }
 
     /// Repeats the lost changes of the member list.

@@ -58,6 +58,8 @@ pub struct Plan {
     pub(super) admin_every: Option<Duration>,
     /// Whether the cluster has a shared address.
     pub(super) has_address: bool,
+    /// Whether guests use the key-value store.
+    pub(super) has_guests: bool,
     /// The disaster drill that runs first, in a cluster of its own.
     pub(super) drill: Option<Drill>,
     pub(super) claims: Claims,
@@ -124,6 +126,7 @@ impl Plan {
             storage: StoragePlan::drawn(seed),
             admin_every: super::admin::drawn_interval(seed),
             has_address: seed % 2 == 1,
+            has_guests: seed % 3 == 1,
             ..plan
         }
     }
@@ -167,6 +170,7 @@ impl Plan {
             mutation: None,
             admin_every: None,
             has_address: false,
+            has_guests: false,
             drill: None,
             claims: Claims::Without,
             registers: 8 + rng.below(8),
@@ -223,6 +227,7 @@ impl Plan {
             mutation: Some(mutation),
             admin_every: super::admin::interval_against(mutation),
             has_address: mutation == Mutation::AddressOutlivesProcess,
+            has_guests: mutation.needs_guests(),
             ..Self::basic(seed)
         };
         // Most mutations concern replication, which a single member lacks.
