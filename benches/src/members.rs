@@ -372,7 +372,7 @@ pub(crate) async fn leader(members: &[Member]) -> anyhow::Result<usize> {
 }
 
 /// Returns the leader's index in the order of joining.
-async fn leader_known_to(api: &Api) -> Option<usize> {
+pub(crate) async fn leader_known_to(api: &Api) -> Option<usize> {
     let list = api
         .json("GET", "/coracle/v1/members", &Value::Null)
         .await

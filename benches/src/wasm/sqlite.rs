@@ -39,7 +39,7 @@ pub(super) async fn measure(report: &mut Report, module: &Path) -> anyhow::Resul
 
     let program = program::named(program::MEASURED)?;
     let one = [Node::up(&program, directory.path(), &["--name", &member_name(0)]).await?];
-    let address = serve(&one, 0, module).await?;
+    let address = serve(&one, 0, 0, module, command("/schema")).await?;
     let target = Target::AtMost(4.0);
     compare_page(report, "one member", &one, address, &native, page, target).await?;
     compare_statements(report, &one[0], address, &file).await?;
@@ -49,7 +49,7 @@ pub(super) async fn measure(report: &mut Report, module: &Path) -> anyhow::Resul
     let three = Node::three(directory.path()).await?;
     let mut addresses = Vec::new();
     for number in 0..three.len() {
-        addresses.push(serve(&three, number, module).await?);
+        addresses.push(serve(&three, number, 0, module, command("/schema")).await?);
     }
     addresses.rotate_left(writer(&three).await?);
     let places = [
@@ -62,15 +62,22 @@ pub(super) async fn measure(report: &mut Report, module: &Path) -> anyhow::Resul
     Ok(())
 }
 
-fn command(path: &'static str) -> Exchange {
+pub(super) fn command(path: &'static str) -> Exchange {
     Exchange {
         path,
         body: b"done",
     }
 }
 
-/// Runs the guest on a member. The pods of all members share one database.
-async fn serve(members: &[Node], number: usize, module: &Path) -> anyhow::Result<SocketAddr> {
+/// Runs a guest on a member, and sends it `setup`. The pods of all members share one database, and
+/// each `cluster` has ports of its own.
+pub(super) async fn serve(
+    members: &[Node],
+    number: usize,
+    cluster: usize,
+    module: &Path,
+    setup: Exchange,
+) -> anyhow::Result<SocketAddr> {
     let api = &members[number].api;
     let name = format!("orders-{number}");
     let image = format!("example.com/{name}:1");
@@ -78,10 +85,10 @@ async fn serve(members: &[Node], number: usize, module: &Path) -> anyhow::Result
     let mut pod = http_pod(&name, &image);
     pod["metadata"]["annotations"] = json!({"coracle.dev/instances": "pooled"});
     pod["spec"]["nodeName"] = member_name(number).into();
-    let port = NODE_PORTS.start + number as u16;
+    let port = NODE_PORTS.start + (cluster * members.len() + number) as u16;
     serve_pod(api, &pod, port).await?;
     let address = SocketAddr::new(api.address.ip(), port);
-    until_answered_with(command("/schema"), address).await?;
+    until_answered_with(setup, address).await?;
     Ok(address)
 }
 
