@@ -23,6 +23,8 @@ ROWS = [
     ("the same at another member*", "native axum and rusqlite", "bench wasm-sqlite", "1/on another: CPU time beside native#"),
     ("a guest's insert in a transaction*", "sqlite3", "bench wasm-sqlite", "1/in a transaction: CPU time beside sqlite3#"),
     ("its query of one row*", "sqlite3", "bench wasm-sqlite", "1/of one row: CPU time beside sqlite3#"),
+    ("twenty reads of SQLite, on a member that neither leads nor writes*", "70693264", "bench wasm-reads", "1/of SQLite: CPU time beside the earlier binary#"),
+    ("the same from the key-value store*", "70693264", "bench wasm-reads", "1/key-value store: CPU time beside the earlier binary#"),
     ("coracle status with 10,000 pods*", "kubectl get pods", "bench overview", "1/status: CPU time beside kubectl get pods#"),
     ("coracle list with them*", "kubectl get pods", "bench overview", "1/list: CPU time beside kubectl get pods#"),
     ("Applying 1,000 ConfigMaps*", "the earlier binary", "bench apply", "1/ConfigMaps: CPU time beside the earlier binary#"),

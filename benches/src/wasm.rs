@@ -15,6 +15,7 @@ mod hostile;
 mod ingress;
 mod nginx;
 mod pages;
+mod reads;
 mod routes;
 pub(crate) mod serving;
 pub mod sqlite;
@@ -22,10 +23,11 @@ pub mod sqlite;
 pub use serving::{ARGUMENT, main};
 
 /// The parts of this bench; `wasm` selects all that need no `CORACLE_BENCH_PROGRAM`.
-pub const PARTS: [&str; 7] = [
+pub const PARTS: [&str; 8] = [
     "wasm-http",
     "wasm-pages",
     "wasm-sqlite",
+    "wasm-reads",
     "wasm-ingress",
     "wasm-files",
     "wasm-hostile",
@@ -81,6 +83,11 @@ pub async fn measure(
         let built = tokio::task::block_in_place(|| built(target, "benches/guests", "--examples"))?;
         let module = built.join("examples/orders.wasm");
         in_time("wasm-sqlite", sqlite::measure(report, &module)).await?;
+    }
+    if wanted("wasm-reads") {
+        let built = tokio::task::block_in_place(|| built(target, "benches/guests", "--examples"))?;
+        let module = built.join("examples/reads.wasm");
+        in_time("wasm-reads", reads::measure(report, &module)).await?;
     }
     if wanted("wasm-files") {
         in_time("wasm-files", files::measure(report)).await?;
