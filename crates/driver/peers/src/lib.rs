@@ -25,6 +25,7 @@ mod outbox;
 mod paths;
 mod peer_table;
 pub mod presence;
+mod read_ahead;
 mod remote;
 pub mod removal;
 mod revocable;
@@ -57,6 +58,7 @@ use tokio::time::Instant;
 
 pub use network::{DiscoverError, Network, NoUpstream};
 pub use paths::{Transport, unbuffered};
+pub use read_ahead::ReadAhead;
 
 /// How long a member has to report its Raft status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, BufWriter, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
@@ -40,6 +40,7 @@ use super::frame;
 use super::outbox::Outbox;
 use super::paths::{Path, Paths, Transport};
 use super::peer_table::SharedPeerTable;
+use super::read_ahead::ReadAhead;
 use super::revocable::Revocable;
 use crate::silence::{KEEPALIVE_INTERVAL, Silence};
 
@@ -47,10 +48,6 @@ use crate::silence::{KEEPALIVE_INTERVAL, Silence};
 const PROTOCOL: u32 = 1;
 /// The capacity of the outgoing message queue for each member.
 const QUEUE_MAX: usize = 1024;
-/// The size of the read buffer for a connection to another member.
-const READ_AHEAD: usize = 32 << 10;
-/// The same for the one connection that carries the volumes of two members.
-const VOLUMES_READ_AHEAD: usize = 128 << 10;
 /// The timeouts for connecting to one address, and for the TLS handshake and greeting that follow.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const GREETING_WAIT: Duration = Duration::from_secs(3);
@@ -90,8 +87,8 @@ const AHEAD_MAX: usize = 16;
 /// connections take a while to detect.
 const INBOUND_MAX: usize = 1024;
 
-pub(crate) type Stream = tokio_rustls::client::TlsStream<BufReader<Transport>>;
-pub(crate) type Accepted = tokio_rustls::server::TlsStream<BufReader<Transport>>;
+pub(crate) type Stream = tokio_rustls::client::TlsStream<ReadAhead<Transport>>;
+pub(crate) type Accepted = tokio_rustls::server::TlsStream<ReadAhead<Transport>>;
 
 /// The greeting of a connecting member.
 #[derive(Debug, Deserialize, Serialize)]
@@ -670,13 +667,8 @@ impl Network {
         stream: Transport,
         protocol: &[u8],
     ) -> io::Result<Stream> {
-        // rustls reads only 4 KiB at a time, so add a larger buffer.
-        let capacity = if protocol == VOLUMES {
-            VOLUMES_READ_AHEAD
-        } else {
-            READ_AHEAD
-        };
-        let stream = BufReader::with_capacity(capacity, stream);
+        let mut stream = ReadAhead::new(stream);
+        stream.enable();
         let name = credentials::server_name(to).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.credentials.client(protocol));
         let stream = timeout(GREETING_WAIT, connector.connect(name, stream))
@@ -729,6 +721,10 @@ impl Network {
         let Some(_permit) = self.admit((verdict != Verdict::Unknown).then_some(id)) else {
             return;
         };
+        if verdict == Verdict::Known {
+            stream.get_mut().0.enable();
+        }
+        let connection = stream.get_ref().1;
         if connection.alpn_protocol() != Some(CONTROL) {
             if let Either::Left(socket) = stream.get_ref().0.get_ref() {
                 enable_keepalive(socket);
@@ -808,8 +804,7 @@ impl Network {
             // Otherwise every message would first wake a thread that serves the API.
             let _context = links.runtime.enter();
             let transport = Either::Left(on_this_runtime(socket)?);
-            // The reader that this replaces is `unbuffered`, so it holds no bytes.
-            *stream.get_mut().0 = BufReader::with_capacity(VOLUMES_READ_AHEAD, transport);
+            *stream.get_mut().0.get_mut() = transport;
         }
         let stream = Revocable::new(stream, from, &self.peer_table);
         links.accept(from, Box::new(stream));

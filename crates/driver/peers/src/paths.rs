@@ -16,7 +16,7 @@ use coracle_raft::MemberId;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::io::{BufReader, DuplexStream, duplex};
+use tokio::io::{DuplexStream, duplex};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -26,6 +26,7 @@ use tokio_util::either::Either;
 use super::credentials::{CONTROL, PATH};
 use super::frame;
 use super::network::{Accepted, GREETING_WAIT, Network, Stream, timed_out};
+use super::read_ahead::ReadAhead;
 
 /// How long one of a member's addresses is tried alone before the next is tried in parallel (RFC
 /// 8305, section 8).
@@ -44,11 +45,10 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// relay connection.
 pub type Transport = Either<TcpStream, DuplexStream>;
 
-/// Prepares an inbound connection for its TLS handshake. It can get a buffer once its peer and its
-/// protocol are known, and costs no memory until then.
-pub fn unbuffered(transport: Transport) -> BufReader<Transport> {
-    // tokio needs a capacity, but bypasses the buffer for every read that is at least as long.
-    BufReader::with_capacity(1, transport)
+/// Prepares an inbound connection for its TLS handshake. It gets a buffer only once its peer is
+/// known to be a member.
+pub fn unbuffered(transport: Transport) -> ReadAhead<Transport> {
+    ReadAhead::new(transport)
 }
 
 /// How this member reaches another.

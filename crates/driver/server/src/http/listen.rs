@@ -14,13 +14,13 @@ use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::discard_unread;
 use coracle_network::exposure::Drain;
 use coracle_peers::credentials::{CONTROL, is_peer};
-use coracle_peers::{Network, Transport, unbuffered};
+use coracle_peers::{Network, ReadAhead, Transport, unbuffered};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -164,7 +164,7 @@ async fn tls_handshake(
     endpoints: Endpoints,
     authority: &CertificateAuthority,
     mut stream: TcpStream,
-) -> std::io::Result<(TlsStream<BufReader<Transport>>, Option<Arc<Network>>)> {
+) -> std::io::Result<(TlsStream<ReadAhead<Transport>>, Option<Arc<Network>>)> {
     refuse_plain_http(&mut stream).await?;
     // Peers and clients share the port but trust different CAs, so read the ClientHello before
     // choosing a configuration.
