@@ -7,6 +7,7 @@ mod loan;
 mod node;
 pub(crate) mod permits;
 mod requests;
+mod spare;
 mod waiting;
 
 use std::fmt;
@@ -26,6 +27,7 @@ pub(crate) use self::loan::NoMemoryForCall;
 use self::loan::{InstanceLoan, Loans};
 pub use self::node::NodeMemory;
 use self::requests::RequestShare;
+pub(crate) use self::spare::Spared;
 use crate::meter::Meter;
 
 /// The maximum number of linear memories per instance. Each reserves 4 GiB of address space,
@@ -68,6 +70,8 @@ pub(crate) struct MemoryAccount {
     used: AtomicU64,
     /// The part of `used` that calls have borrowed from the node's spare memory.
     borrowed: AtomicU64,
+    /// The bytes of all [`Spared`], which are not part of `used`.
+    spared: AtomicU64,
     request: AtomicU64,
     pub(crate) loans: Loans,
     pub(crate) crowd: Crowd,
@@ -170,6 +174,7 @@ impl MemoryAccount {
             limit: AtomicU64::new(limit.unwrap_or(UNLIMITED)),
             used: AtomicU64::new(0),
             borrowed: AtomicU64::new(0),
+            spared: AtomicU64::new(0),
             request: AtomicU64::new(0),
             loans: Loans::default(),
             crowd: Crowd::default(),

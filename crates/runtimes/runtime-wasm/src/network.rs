@@ -10,6 +10,7 @@
 //! holds.
 
 pub(crate) mod flow;
+pub(crate) mod pipe;
 
 use std::collections::BTreeMap;
 use std::future::ready;

@@ -6,17 +6,30 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use coracle_runtime::{ByteStream, Drained};
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::http::exchange::Exchanges;
+use crate::memory::MemoryAccount;
+use crate::network::pipe::{self, Capacity, PipeEnd};
 
-/// The number of bytes buffered in each direction before the writer blocks.
-const BUFFER: usize = 64 << 10;
+/// Requests stay well below the 256 KiB that a client's Dialer can send again after [`Drained`].
+const REQUESTS: Capacity = Capacity {
+    base: 64 << 10,
+    max: 128 << 10,
+};
+/// A larger pipe would make a slow client's pauses look like a stall.
+const RESPONSES: Capacity = Capacity {
+    base: 64 << 10,
+    max: 256 << 10,
+};
 
 /// Creates a connected pair of streams: one for the client, and one for the service whose requests
 /// `exchanges` tracks.
-pub(crate) fn pair(exchanges: &Arc<Exchanges>) -> (ByteStream, DuplexStream) {
-    let (stream, ours) = tokio::io::duplex(BUFFER);
+pub(crate) fn pair(
+    exchanges: &Arc<Exchanges>,
+    memory: &Arc<MemoryAccount>,
+) -> (ByteStream, PipeEnd) {
+    let [stream, ours] = pipe::pair(memory, REQUESTS, RESPONSES);
     (
         Box::pin(ClientEnd {
             stream,
@@ -28,7 +41,7 @@ pub(crate) fn pair(exchanges: &Arc<Exchanges>) -> (ByteStream, DuplexStream) {
 
 /// The client's end of a connection to a service.
 struct ClientEnd {
-    stream: DuplexStream,
+    stream: PipeEnd,
     exchanges: Arc<Exchanges>,
 }
 

@@ -23,6 +23,7 @@ use wasmtime::component::{HasData, Resource, ResourceTable};
 
 use crate::cpu::placement::Spawner;
 use crate::memory::{MemoryAccount, MemoryExceeded};
+use crate::network::pipe::Capacity;
 use crate::network::{Network, PodNetwork};
 use crate::wasi::platform::Platform;
 
@@ -34,6 +35,11 @@ pub(crate) use self::wasi3::add_to_linker as add_wasi3_to_linker;
 
 /// The number of bytes buffered in each direction of a connection before the writer blocks.
 const BUFFER: usize = 32 << 10;
+/// The pipe between the two ends of an accepted connection, in each direction.
+const PIPE: Capacity = Capacity {
+    base: BUFFER,
+    max: 512 << 10,
+};
 /// The memory charged for a connection: its read and write buffers.
 const CONNECTION_BYTES: usize = 2 * BUFFER;
 /// The memory charged for an accepted connection, which also holds the buffers between the two

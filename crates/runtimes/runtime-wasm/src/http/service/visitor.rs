@@ -89,7 +89,7 @@ impl Visit for Visitor {
     fn into_pipe(self: Box<Self>) -> ByteStream {
         let service = Arc::clone(&self.service);
         let exchanges = Arc::<Exchanges>::default();
-        let (theirs, ours) = pipe::pair(&exchanges);
+        let (theirs, ours) = pipe::pair(&exchanges, &service.container.account.memory);
         let broken = std::future::pending();
         let connection = Arc::clone(&service).connection(ours, self.from, broken, exchanges);
         service.shared.services.spawn(async move {

@@ -19,11 +19,11 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::connection::{Charge, Reader, Stream, Writer, split};
 use super::{
-    ACCEPTED_BYTES, BUFFER, CONNECTION_BYTES, Family, GuestNetwork, SocketFailure, is_remote,
+    ACCEPTED_BYTES, BUFFER, CONNECTION_BYTES, Family, GuestNetwork, PIPE, SocketFailure, is_remote,
 };
 use crate::memory::{Held, MemoryAccount};
 use crate::network::Listener;
-use crate::network::{Claim, Holder, Side, sides};
+use crate::network::{Claim, Holder, Side, pipe, sides};
 use crate::router::SocketUse;
 use crate::wasi::clients::Clients;
 
@@ -83,7 +83,7 @@ impl Listener for AcceptQueue {
             // Charge memory only after getting a place, so that waiting clients cost the container
             // nothing.
             let held = memory.hold(ACCEPTED_BYTES).ok()?;
-            let (client, server) = tokio::io::duplex(BUFFER);
+            let [client, server] = pipe::pair(&memory, PIPE, PIPE);
             let client: ByteStream = Box::pin(client.compat());
             let server: ByteStream = Box::pin(server.compat());
             let [client, stream] = match reset {
@@ -163,7 +163,7 @@ impl Accepting {
             return Poll::Pending;
         };
         let stream: Box<dyn Stream> = Box::new(stream.compat());
-        let (mut reader, writer) = split(stream, charge, &self.net.io);
+        let (mut reader, writer) = split(stream, charge, &self.net.io, &self.net.memory);
         reader.is_accepted = true;
         let connected = Connected {
             at,
@@ -498,7 +498,7 @@ impl TcpSocket {
                     _memory: held,
                     _client: None,
                 };
-                let (reader, writer) = split(stream, charge, &self.net.io);
+                let (reader, writer) = split(stream, charge, &self.net.io, &self.net.memory);
                 let reader = Some(reader);
                 let writer = Some(writer);
                 (

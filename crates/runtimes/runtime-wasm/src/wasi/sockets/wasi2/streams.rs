@@ -42,6 +42,7 @@ impl Out {
 fn failed(fault: SocketFailure) -> StreamError {
     match fault {
         SocketFailure::InvalidState | SocketFailure::BrokenPipe => StreamError::Closed,
+        SocketFailure::Exceeded(exceeded) => StreamError::Trap(exceeded.into()),
         fault => StreamError::LastOperationFailed(wasmtime::Error::new(fault)),
     }
 }
@@ -74,7 +75,7 @@ impl Pollable for In {
 impl OutputStream for Out {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
         let mut writer = self.0.lock();
-        if bytes.len() > writer.write_capacity().map_err(failed)? {
+        if !writer.is_permitted(bytes.len()).map_err(failed)? {
             return Err(StreamError::Trap(wasmtime::Error::msg(
                 "the guest wrote more than `check-write` permitted",
             )));
@@ -84,7 +85,7 @@ impl OutputStream for Out {
 
     /// Written bytes drain by themselves, so this only reports errors.
     fn flush(&mut self) -> StreamResult<()> {
-        self.0.lock().write_capacity().map(drop).map_err(failed)
+        self.0.lock().is_idle().map(drop).map_err(failed)
     }
 
     fn check_write(&mut self) -> StreamResult<usize> {

@@ -128,11 +128,10 @@ impl<T: 'static> StreamProducer<T> for Incoming {
         }
         let mut destination = destination.as_direct(store, BUFFER);
         let unfilled = destination.remaining()?;
-        match reader.poll_take(cx, unfilled.len()) {
-            Poll::Ready(Ok(bytes)) if bytes.is_empty() => self.end(Ok(())),
-            Poll::Ready(Ok(bytes)) => {
-                unfilled[..bytes.len()].copy_from_slice(&bytes);
-                destination.mark_written(bytes.len());
+        match reader.poll_read(cx, unfilled) {
+            Poll::Ready(Ok(0)) => self.end(Ok(())),
+            Poll::Ready(Ok(count)) => {
+                destination.mark_written(count);
                 Poll::Ready(Ok(StreamResult::Completed))
             }
             Poll::Ready(Err(fault)) => self.end(Err(code(fault))),
