@@ -32,6 +32,7 @@ mod key_value;
 mod open_error;
 mod open_port;
 mod pause;
+mod request_route;
 mod reset;
 mod responder;
 mod session;
@@ -56,6 +57,9 @@ pub use key_value::{KeyValueCall, KeyValueError, KeyValueFuture, KeyValueRespons
 pub use open_error::{OpenError, OpenErrorKind};
 pub use open_port::OpenPort;
 pub use pause::{Entered, Gate, Paused, Pausing};
+pub use request_route::{
+    CallGuard, EndpointConnection, EndpointKey, RequestRoute, ReservePooled, RoutingRequest,
+};
 pub use reset::ResetFlag;
 pub use responder::{HttpBody, Responder};
 pub use session::{
@@ -661,7 +665,7 @@ pub enum LogStream {
 }
 
 /// The destination of a guest's connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
     /// A name or an address, as the guest specified it.
     pub host: String,
@@ -762,6 +766,10 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// Opens a connection for a guest's HTTP requests. With `is_tls`, the host handles TLS and
     /// verifies the server.
     fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp;
+
+    /// Like [`Self::connect_http`], for one request without TLS. If the host chooses a pod of
+    /// another member, it asks `reserve` for a pooled connection before it opens one.
+    fn route_request(&self, from: &Uid, to: Destination, reserve: ReservePooled) -> RoutingRequest;
 
     /// Like [`Self::connect_http`], for another protocol. It never goes through a proxy.
     fn connect_stream(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingStream;

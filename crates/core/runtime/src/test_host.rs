@@ -10,8 +10,8 @@ use crate::barrier::Barrier;
 use crate::{
     Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError, DatabaseHost,
     Destination, FaultChange, FaultTarget, HttpConnectError, HttpConnection, KeyValueCall,
-    KeyValueError, KeyValueFuture, LogStream, LoginsFuture, OpenError, OpenPort, Resolving,
-    RuntimeError, RuntimeEvent, RuntimeHost, budget,
+    KeyValueError, KeyValueFuture, LogStream, LoginsFuture, OpenError, OpenPort, RequestRoute,
+    ReservePooled, Resolving, RoutingRequest, RuntimeError, RuntimeEvent, RuntimeHost, budget,
 };
 
 /// A [`RuntimeHost`] that has no TLS, store, databases or faults unless a test adds them.
@@ -52,6 +52,12 @@ pub trait TestHost: fmt::Debug + Send + Sync {
                 is_reusable: false,
             })
         })
+    }
+
+    fn route_request(&self, from: &Uid, to: Destination, reserve: ReservePooled) -> RoutingRequest {
+        drop(reserve);
+        let connecting = self.connect_http(from, to, false);
+        Box::pin(async move { connecting.await.map(RequestRoute::Other) })
     }
 
     fn connect_stream(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingStream {
@@ -142,6 +148,10 @@ impl<T: TestHost> RuntimeHost for T {
 
     fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
         TestHost::connect_http(self, from, to, is_tls)
+    }
+
+    fn route_request(&self, from: &Uid, to: Destination, reserve: ReservePooled) -> RoutingRequest {
+        TestHost::route_request(self, from, to, reserve)
     }
 
     fn connect_stream(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingStream {

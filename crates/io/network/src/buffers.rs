@@ -30,6 +30,12 @@ impl ServiceBuffers {
         }
     }
 
+    /// Exempts the Ingress's own buffers from the spare memory's limit.
+    #[cfg(test)]
+    pub(crate) fn exempt_ingress(&self) {
+        self.ingress.set(Self::default().of_ingress()).unwrap();
+    }
+
     /// Returns the buffers for what the Ingress receives before it knows the Service.
     pub(crate) fn of_ingress(&self) -> Arc<Buffers> {
         let new = || Buffers::new(&self.spare, &Owner::new("listener", "", "ingress"));

@@ -31,6 +31,7 @@ mod datagrams;
 mod endpoints;
 pub(crate) mod entrances;
 mod faults;
+mod guest_requests;
 mod guests;
 mod handover;
 mod host;
@@ -64,6 +65,7 @@ pub(crate) use endpoints::{
 };
 pub use entrances::Entrances;
 pub use faults::{connect_for_call, container_started};
+pub(crate) use guest_requests::route_request;
 use guests::plain;
 pub use guests::{datagrams_from_pod, resolve};
 use handover::ServiceStream;
@@ -87,7 +89,7 @@ pub(crate) use policy::openings;
 pub(crate) use policy::pods_in;
 pub(crate) use policy::{End, is_within};
 pub use protocol::Protocol;
-pub(crate) use requests::{Connection, EndpointKey, Taken, connect_for_request};
+pub(crate) use requests::{Connection, Taken, connect_for_request};
 
 /// How often an attempt to reach a machine that does not respond looks for the pod's replacement.
 const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -280,56 +282,73 @@ pub fn dial_from_pod<'a>(
     to: &'a Destination,
 ) -> BoxFuture<'a, Result<ByteStream, OpenError>> {
     Box::pin(async move {
-        let view = plane.view();
-        let port = to.port;
         let end = End::Pod(from.clone());
-        let service_via = |service, via| {
-            let peer = from.to_string();
-            let from = end.clone();
-            ServicePort {
-                service,
-                port,
-                protocol: Protocol::Tcp,
-                peer,
-                via,
-                from,
-                socket: SocketWatch::default(),
-            }
-        };
-        let service = |service| service_via(service, Via::Inside(node_of(&view, from)));
-        match resolve_name(&view, from, &to.host) {
-            Name::Address(address) if address.is_loopback() => {
-                own_port(plane, &view, from, port).await
-            }
-            Name::Address(address) => {
-                let outside = || {
-                    let key =
-                        endpoints::service_outside(plane, &view, address, port, Protocol::Tcp);
-                    key.map(|key| service_via(key, Via::Anyhow))
-                };
-                let inside = endpoints::service_at(&view, address).map(service);
-                if let Some(to) = inside.or_else(outside) {
-                    return dial_service(plane, to).await;
-                }
-                let to = (address, port).into();
-                if let Some(entrance) = entrances::at(plane, to, Protocol::Tcp) {
-                    return entrance.dial(plane, from).await;
-                }
+        match target_of(plane, from, to)? {
+            Target::Own => own_port(plane, &plane.view(), from, to.port).await,
+            Target::Service(to) => dial_service(plane, to).await,
+            Target::Entrance(entrance) => entrance.dial(plane, from).await,
+            Target::Address(to) => {
                 dial_address(plane, &end, to, Protocol::Tcp, source(plane, &end)).await
             }
-            Name::Service(key) => dial_service(plane, service(key)).await,
-            Name::Endpoint(key, label) => {
-                let ready = endpoints::of_label(&view, &key, &label, port);
-                let endpoint = ready
-                    .into_iter()
-                    .next()
-                    .ok_or_else(|| OpenError::no_such_host(&to.host))?;
-                open(plane, &end, &endpoint).await
+            Target::Endpoint(endpoint) => open(plane, &end, &endpoint).await,
+            Target::Outside(name) => {
+                Ok(dial_outside(plane, &end, &name, to.port, Scheme::Tcp).await?)
             }
-            Name::Outside(name) => Ok(dial_outside(plane, &end, &name, port, Scheme::Tcp).await?),
-            Name::Unknown => Err(OpenError::no_such_host(&to.host)),
         }
     })
+}
+
+/// What a guest's destination stands for.
+enum Target {
+    /// The pod's own loopback address.
+    Own,
+    Service(ServicePort),
+    /// A port that the cluster publishes.
+    Entrance(Arc<entrances::Entrance>),
+    Address(SocketAddr),
+    /// One endpoint of a Service, by its own name.
+    Endpoint(Endpoint),
+    /// A name outside the cluster.
+    Outside(String),
+}
+
+fn target_of(plane: &DataPlane, from: &Uid, to: &Destination) -> Result<Target, OpenError> {
+    let view = plane.view();
+    let port = to.port;
+    let service_via = |service, via| {
+        Target::Service(ServicePort {
+            service,
+            port,
+            protocol: Protocol::Tcp,
+            peer: from.to_string(),
+            via,
+            from: End::Pod(from.clone()),
+            socket: SocketWatch::default(),
+        })
+    };
+    let service = |service| service_via(service, Via::Inside(node_of(&view, from)));
+    let target = match resolve_name(&view, from, &to.host) {
+        Name::Address(address) if address.is_loopback() => Some(Target::Own),
+        Name::Address(address) => {
+            let outside = || {
+                let key = endpoints::service_outside(plane, &view, address, port, Protocol::Tcp);
+                key.map(|key| service_via(key, Via::Anyhow))
+            };
+            let to = (address, port).into();
+            let entrance = || entrances::at(plane, to, Protocol::Tcp).map(Target::Entrance);
+            let inside = endpoints::service_at(&view, address).map(service);
+            let known = inside.or_else(outside).or_else(entrance);
+            known.or(Some(Target::Address(to)))
+        }
+        Name::Service(key) => Some(service(key)),
+        Name::Endpoint(key, label) => {
+            let ready = endpoints::of_label(&view, &key, &label, port);
+            ready.into_iter().next().map(Target::Endpoint)
+        }
+        Name::Outside(name) => Some(Target::Outside(name)),
+        Name::Unknown => None,
+    };
+    target.ok_or_else(|| OpenError::no_such_host(&to.host))
 }
 
 /// Whether a guest's destination is outside the cluster, that is, neither a pod nor a Service.

@@ -115,6 +115,11 @@ pub(crate) fn is_suspect(view: &View, node: &str) -> bool {
     record_of(view, node).is_some_and(|record| record.is_suspect)
 }
 
+/// Whether a node stops in an orderly way.
+pub(crate) fn is_stopping(view: &View, node: &str) -> bool {
+    record_of(view, node).is_some_and(|record| record.is_stopping)
+}
+
 /// Whether a pod with a claim is on a node that stops in an orderly way. The node lets such a pod save
 /// and exit before anybody deletes it, and reports nothing of that.
 pub(crate) fn exits_with_node(view: &View, node: &str, pod: &Uid) -> bool {

@@ -16,7 +16,9 @@ use coracle_api::{ObjectKey, Uid};
 use coracle_outbound::{
     Alpn, BundleError, CaCertificates, ConnectError, HandshakeError, Scheme, TlsClient, Trust,
 };
-use coracle_runtime::{ByteStream, Destination, HttpConnectError, HttpConnection};
+use coracle_runtime::{
+    ByteStream, Destination, HttpConnectError, HttpConnection, RequestRoute, ReservePooled,
+};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
@@ -94,13 +96,33 @@ pub fn connect<'a>(
         if let Some(config) = config {
             return handshake(config, &to.host, stream).await;
         }
-        // A new connection inside the cluster costs little. With it, each request follows the
-        // current endpoints and policies.
+        // Inside the cluster, each request must follow the current endpoints and policies.
         Ok(HttpConnection {
             stream,
             is_http2: false,
             is_reusable: dialer::leaves_cluster(plane, from, &to.host),
         })
+    })
+}
+
+/// Finds the connection for one request without TLS, which may be a pooled one to another member.
+///
+/// # Errors
+///
+/// As for [`connect`].
+pub fn route_request<'a>(
+    plane: &'a Arc<DataPlane>,
+    from: &'a Uid,
+    to: &'a Destination,
+    reserve: ReservePooled,
+) -> BoxFuture<'a, Result<RequestRoute, HttpConnectError>> {
+    Box::pin(async move {
+        match dialer::route_request(plane, from, to, &reserve).await? {
+            Some(route) => Ok(route),
+            None => connect(plane, from, to, false)
+                .await
+                .map(RequestRoute::Other),
+        }
     })
 }
 

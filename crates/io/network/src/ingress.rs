@@ -38,19 +38,18 @@ use crate::services::{OpenPorts, RETRY_AFTER};
 use crate::{DataPlane, ListenPolicy};
 
 mod annotations;
+mod backends;
 mod certificates;
 mod http1;
 mod listen;
 mod observed;
 mod path;
-mod pool;
 mod proxy;
 mod routes;
 mod trusted;
 mod upload;
 
 use certificates::Certificates;
-use pool::Pool;
 use proxy::Proxy;
 use routes::Routes;
 
@@ -115,7 +114,7 @@ pub fn serve(
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let reporter = Reporter::new(&plane, COMPONENT);
     let proxy = Proxy {
-        pool: Pool::new(Arc::clone(&plane)),
+        pool: backends::pool(),
         plane,
         https_port: options.https.map(|at| at.port()),
     };

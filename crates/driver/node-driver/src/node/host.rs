@@ -12,8 +12,8 @@ use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError, DatabaseHost,
     Destination, FaultChange, FaultTarget, KeyValueCall, KeyValueError, KeyValueFuture,
-    LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, OpenPort, Resolving, RuntimeError,
-    RuntimeEvent, RuntimeHost,
+    LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, OpenPort, ReservePooled, Resolving,
+    RoutingRequest, RuntimeError, RuntimeEvent, RuntimeHost,
 };
 use coracle_runtime_function::FunctionRuntime;
 use tokio::sync::mpsc;
@@ -191,6 +191,15 @@ impl RuntimeHost for Host {
         Box::pin(async move {
             let plane = plane?;
             guest_http::connect(&plane, &from, &to, is_tls).await
+        })
+    }
+
+    fn route_request(&self, from: &Uid, to: Destination, reserve: ReservePooled) -> RoutingRequest {
+        let plane = self.data_plane();
+        let from = from.clone();
+        Box::pin(async move {
+            let plane = plane?;
+            guest_http::route_request(&plane, &from, &to, reserve).await
         })
     }
 

@@ -18,9 +18,9 @@ use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     ByteStream, Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError,
     DatabaseHost, Destination, FaultChange, FaultTarget, KeyValueCall, KeyValueFuture, LogStream,
-    LoginsFuture, OpenPort, Opening, Paused, Pausing, Resolving, Responder, Runtime,
-    RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, Serving, SessionSpec,
-    StoredImage, StreamSpec, Usage,
+    LoginsFuture, OpenPort, Opening, Paused, Pausing, ReservePooled, Resolving, Responder,
+    RoutingRequest, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind,
+    Serving, SessionSpec, StoredImage, StreamSpec, Usage,
 };
 use coracle_runtime_docker::DockerRuntime;
 use coracle_runtime_wasm::WasmRuntime;
@@ -137,6 +137,10 @@ impl RuntimeHost for Part {
 
     fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
         self.host.connect_http(from, to, is_tls)
+    }
+
+    fn route_request(&self, from: &Uid, to: Destination, reserve: ReservePooled) -> RoutingRequest {
+        self.host.route_request(from, to, reserve)
     }
 
     fn connect_stream(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingStream {

@@ -1,12 +1,12 @@
 //! The endpoint for one HTTP request of a proxy. Policies, readiness and affinity apply to each
 //! request, although clients share connections.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use coracle_api::Uid;
-use coracle_runtime::{ByteStream, OpenError, Responder};
+use coracle_runtime::{ByteStream, EndpointConnection, EndpointKey, OpenError, Responder};
+use coracle_store::View;
 use parking_lot::Mutex;
 
 use super::endpoints::Endpoint;
@@ -15,41 +15,78 @@ use super::{
     is_member_node, is_silent, is_terminating, open_for_service, permit, runtime_of,
     service_stream,
 };
-use crate::DataPlane;
 use crate::traffic::Open;
+use crate::{DataPlane, failover};
 
-/// The other end of a connection. An address alone is not enough, because it may belong to another
-/// pod later.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct EndpointKey {
-    address: SocketAddr,
-    /// The pod's node and uid.
-    pub(crate) pod: Option<(String, Uid)>,
-}
-
-/// The Dialer's state for a connection that clients share.
+/// The Dialer's state for a connection that requests share.
 #[derive(Debug)]
 pub(crate) struct Connection {
+    /// Weak, because an idle connection must not keep a stopped cluster's data plane alive.
+    plane: Weak<DataPlane>,
     /// `None` for a Service that the member itself serves.
     endpoint_key: Option<EndpointKey>,
-    /// The most recent client. If the endpoint terminates before it starts on a request, this
-    /// client's policies determine the next endpoint.
-    client: Mutex<ServicePort>,
+    /// The most recent client of a proxy. If the endpoint terminates before it starts on a request,
+    /// this client's policies determine the next endpoint.
+    client: Mutex<Option<ServicePort>>,
     has_moved: AtomicBool,
 }
 
 impl Connection {
-    /// Returns the connection's endpoint, or `None` if the connection must not be reused.
-    pub(crate) fn endpoint_key(&self) -> Option<&EndpointKey> {
+    pub(super) fn new(plane: &Arc<DataPlane>, endpoint_key: Option<EndpointKey>) -> Arc<Self> {
+        Arc::new(Self {
+            plane: Arc::downgrade(plane),
+            endpoint_key,
+            client: Mutex::default(),
+            has_moved: AtomicBool::new(false),
+        })
+    }
+
+    /// Wraps the connection's stream, so that it can fail over to another endpoint of the Service.
+    pub(super) fn with_handover(
+        self: &Arc<Self>,
+        plane: &Arc<DataPlane>,
+        first_client: ServicePort,
+        stream: ByteStream,
+    ) -> ByteStream {
+        let moving = Arc::clone(self);
+        let next = move || {
+            // After a handover, `endpoint_key` no longer describes where the connection leads.
+            moving.has_moved.store(true, Ordering::Release);
+            moving
+                .client
+                .lock()
+                .as_ref()
+                .unwrap_or(&first_client)
+                .clone()
+        };
+        service_stream(plane, next, stream)
+    }
+
+    /// Records the client of the next request.
+    pub(crate) fn is_for(&self, to: &ServicePort) {
+        *self.client.lock() = Some(to.clone());
+    }
+}
+
+impl EndpointConnection for Connection {
+    fn endpoint_key(&self) -> Option<&EndpointKey> {
         self.endpoint_key
             .as_ref()
             .filter(|_| !self.has_moved.load(Ordering::Acquire))
     }
 
-    /// Records the client of the next request.
-    pub(crate) fn is_for(&self, to: &ServicePort) {
-        self.client.lock().clone_from(to);
+    fn is_ending(&self) -> bool {
+        let pod = self.endpoint_key.as_ref().and_then(|key| key.pod.as_ref());
+        self.plane.upgrade().is_none_or(|plane| {
+            plane.shutdown.is_cancelled()
+                || pod.is_some_and(|(node, pod)| is_ending(&plane.view(), node, pod))
+        })
     }
+}
+
+/// Whether a pod has been deleted, or will exit with its node.
+pub(super) fn is_ending(view: &View, node: &str, pod: &Uid) -> bool {
+    is_terminating(view, pod) || failover::is_stopping(view, node)
 }
 
 /// The destination of a request.
@@ -157,16 +194,7 @@ fn opened<T>(
     endpoint_key: Option<EndpointKey>,
     stream: ByteStream,
 ) -> Taken<T> {
-    let connection = Arc::new(Connection {
-        endpoint_key,
-        client: Mutex::new(to.clone()),
-        has_moved: AtomicBool::new(false),
-    });
-    let moving = Arc::clone(&connection);
-    let next = move || {
-        // After a handover, `endpoint_key` no longer describes where the connection leads.
-        moving.has_moved.store(true, Ordering::Release);
-        moving.client.lock().clone()
-    };
-    Taken::Opened(service_stream(plane, next, stream), connection)
+    let connection = Connection::new(plane, endpoint_key);
+    let stream = connection.with_handover(plane, to.clone(), stream);
+    Taken::Opened(stream, connection)
 }

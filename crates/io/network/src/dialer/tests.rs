@@ -91,7 +91,7 @@ pub(super) fn view(endpoints: &[(&str, &str)], ending: &[&str]) -> View {
     view_of(&objects(endpoints, ending))
 }
 
-fn objects(endpoints: &[(&str, &str)], ending: &[&str]) -> Vec<serde_json::Value> {
+pub(super) fn objects(endpoints: &[(&str, &str)], ending: &[&str]) -> Vec<serde_json::Value> {
     let endpoint = |(index, (pod, node)): (usize, &(&str, &str))| {
         let address = format!("10.42.0.{index}");
         json!({"addresses": [address], "nodeName": node, "targetRef": {"kind": "Pod", "uid": pod}})

@@ -15,27 +15,29 @@ use coracle_http::headers::{
     FORWARDED_FOR, accepts_trailers, expects_continue, join_cookies, remove_hop_by_hop,
     requested_upgrade, set_upgrade,
 };
-use coracle_runtime::HttpBody;
+use coracle_http::pool::{self, StreamPermit};
+use coracle_runtime::{EndpointKey, HttpBody};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, Full};
 use tokio::time::timeout;
+use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::annotations::PlainHttp;
+use super::backends::{IDLE_MAX, IDLE_UNREPEATABLE_MAX, Pool, WINDOW_BYTES};
 use super::http1::Interim;
 use super::observed::Observed;
 use super::path::normalize;
-use super::pool::{Pool, PooledSender, Stream};
 use super::routes::{Routes, Target, app_protocol, needs_tls};
 use super::trusted::TrustedProxies;
 use super::upload::{Upload, UploadGuard};
 use crate::DataPlane;
 use crate::copy::copy_upgraded;
-use crate::dialer::{self, End, EndpointKey, Protocol, ServicePort, Taken, Via};
+use crate::dialer::{self, End, Protocol, ServicePort, Taken, Via};
 use crate::services::SocketWatch;
 use crate::traffic::Open;
 use crate::unread::is_grpc;
@@ -278,12 +280,19 @@ impl Proxy {
         let is_empty = body.is_end_stream();
         let is_repeatable = is_empty && head.method.is_idempotent();
         let mut may_reuse = !backend.is_upgrade;
+        let idle_max = if is_repeatable {
+            IDLE_MAX
+        } else {
+            IDLE_UNREPEATABLE_MAX
+        };
+        let protocol = if backend.is_http2 {
+            pool::Protocol::Http2
+        } else {
+            pool::Protocol::Http1
+        };
         loop {
             let find_pooled = |endpoint_key: &EndpointKey| {
-                may_reuse.then(|| {
-                    self.pool
-                        .take(endpoint_key, backend.is_http2, is_repeatable)
-                })?
+                may_reuse.then(|| self.pool.take(endpoint_key, protocol, idle_max))?
             };
             let reached = dialer::connect_for_request(
                 &self.plane,
@@ -306,18 +315,20 @@ impl Proxy {
                 }
                 Taken::Pooled(pooled) => (pooled, Some(head.clone())),
                 Taken::Opened(stream, connection) => {
-                    let pooled =
-                        Box::pin(self.pool.open(stream, connection, backend.is_http2)).await;
+                    let stream = Box::new(stream.compat());
+                    let pooled = Box::pin(self.pool.open(stream, connection, protocol)).await;
                     (pooled.map_err(|error| unavailable(&error))?, None)
                 }
             };
-            let transfer = self.pool.admit(&backend.to.service, backend.client.clone());
+            let buffers = self.plane.buffers.of(&backend.to.service);
+            let transfer = buffers.admit(WINDOW_BYTES.into(), backend.client.clone());
             let transfer = transfer.await.map_err(|_| no_memory())?;
-            let mut request = framed(head, Box::pin(upload.clone()), &pooled)?;
-            if !pooled.is_http2() {
+            let mut request = framed(head, Box::pin(upload.clone()), protocol)?;
+            if !backend.is_http2 {
                 forward_informational(&mut request, &upload);
             }
-            let response = Box::pin(self.pool.send(pooled, &backend.to, request));
+            pooled.route().is_for(&backend.to);
+            let response = Box::pin(self.pool.send(pooled, request));
             let error = match upload
                 .wait_unless_stalled(RESPONSE_TIMEOUT, response)
                 .await
@@ -330,7 +341,7 @@ impl Proxy {
                         (open, stream, upload.into_guard(RESPONSE_TIMEOUT)),
                     ));
                 }
-                Err(error) => error,
+                Err(error) => error.into_error(),
             };
             // hyper cancels a request only before it starts to send it. A request with a body can
             // be retried too, provided that `take_back` finds the body unread.
@@ -348,7 +359,7 @@ impl Proxy {
 }
 
 /// Counts a request as open, for its Service, for its HTTP/2 connection and for its upload.
-type Counts = (Open, Option<Stream>, UploadGuard);
+type Counts = (Open, Option<StreamPermit>, UploadGuard);
 
 /// A response body that keeps a guard until it is dropped.
 pub(super) struct Guarded<G> {
@@ -490,9 +501,9 @@ fn forward_informational(request: &mut Request<HttpBody>, upload: &Upload) {
 fn framed(
     mut head: Parts,
     body: HttpBody,
-    pooled: &PooledSender,
+    protocol: pool::Protocol,
 ) -> Result<Request<HttpBody>, Refusal> {
-    if pooled.is_http2() {
+    if protocol == pool::Protocol::Http2 {
         let host = head.headers.remove(header::HOST).ok_or_else(invalid_host)?;
         let path = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
         let uri = Uri::builder()

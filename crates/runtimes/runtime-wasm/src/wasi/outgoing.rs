@@ -2,6 +2,7 @@
 //! directly.
 
 mod client;
+mod connections;
 
 use std::sync::{Arc, Weak};
 
@@ -16,7 +17,7 @@ use http_body_util::BodyExt;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
 pub(crate) use self::client::HttpClient;
-use self::client::READ_AHEAD_BYTES;
+use self::connections::{Connections, Origin, READ_AHEAD_BYTES};
 use crate::wasi::sockets::GuestNetwork;
 
 /// The maximum length of a request's host, in bytes. This fits the longest DNS name with its
@@ -110,14 +111,19 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
     // A request holds host buffers, so it counts toward the same limit as a socket.
     let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
     let client = net.platform.http.get_or_init(|| {
-        HttpClient::new(
+        let connections = Connections::new(
             Arc::clone(net.host()),
             net.uid().clone(),
             net.pod.files.clone(),
-            net.io.clone(),
-        )
+            Arc::clone(&net.memory),
+        );
+        HttpClient::new(connections, net.io.clone())
     });
-    match client.send(request, options, permit).await {
+    let origin = Origin {
+        to: to.clone(),
+        is_tls,
+    };
+    match client.send(origin, request, options, permit).await {
         // The client drives the connection, because it outlives the request.
         Ok(response) => Ok((
             charge_read_ahead(&net, response)?,

@@ -17,13 +17,13 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
+use tokio_util::compat::Compat;
 
 use super::*;
 use crate::dialer::PodPort;
 use crate::dialer::entrances::GuestListener as _;
-use crate::ingress::Shared;
 use crate::ingress::listen::{ForGuests, Port, serve};
+use crate::ingress::{Shared, backends};
 use crate::testing::{duplex, plane, view_of};
 use crate::{Pods, ServiceBuffers};
 
@@ -170,7 +170,7 @@ impl Site {
         let plane = plane(view, pod, None);
         Self {
             proxy: Proxy {
-                pool: Pool::new(Arc::clone(&plane)),
+                pool: backends::pool(),
                 plane,
                 https_port: Some(8443),
             },
@@ -228,10 +228,7 @@ async fn a_response_that_is_not_read_keeps_its_services_memory_until_its_client_
     let spare = SpareMemory::default();
     spare.set_limit(0);
     let mut site = Site::new();
-    site.proxy.pool = Pool::new(Arc::new(DataPlane {
-        buffers: ServiceBuffers::new(spare.clone()),
-        ..Arc::into_inner(plane(view_of(&[]), Pod::default(), None)).unwrap()
-    }));
+    site.proxy.plane = plane_with(&site, &spare);
     let client = Client {
         address: [192, 0, 2, 1].into(),
         pod: None,
@@ -772,7 +769,8 @@ async fn an_upload_that_waits_for_its_backend_does_not_stall_the_others_of_its_c
     let spare = SpareMemory::default();
     spare.set_limit(0);
     let mut site = Site::new();
-    site.proxy.pool = Pool::new(plane_with(&site, &spare));
+    site.proxy.plane = plane_with(&site, &spare);
+    site.proxy.plane.buffers.exempt_ingress();
     let listener = ForGuests::new(port_of(site));
     let stream = TokioIo::new(connect(&listener));
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream);
