@@ -119,9 +119,8 @@ fn run(arguments: &[String]) -> anyhow::Result<()> {
         }
         let of_wasm = |part: &str| match part {
             // These measure a given binary, so they run only if they are named.
-            "wasm-http" | "wasm-pages" | "wasm-sqlite" | "wasm-reads" | "wasm-ingress" => {
-                is_named(part)
-            }
+            "wasm-http" | "wasm-pages" | "wasm-sqlite" | "wasm-reads" | "wasm-neighbors"
+            | "wasm-ingress" => is_named(part),
             _ => wanted("wasm") || wanted(part),
         };
         if wasm::PARTS.into_iter().any(of_wasm) {

@@ -13,6 +13,7 @@ mod files;
 mod from_zero;
 mod hostile;
 mod ingress;
+mod neighbors;
 mod nginx;
 mod pages;
 mod reads;
@@ -23,11 +24,12 @@ pub mod sqlite;
 pub use serving::{ARGUMENT, main};
 
 /// The parts of this bench; `wasm` selects all that need no `CORACLE_BENCH_PROGRAM`.
-pub const PARTS: [&str; 8] = [
+pub const PARTS: [&str; 9] = [
     "wasm-http",
     "wasm-pages",
     "wasm-sqlite",
     "wasm-reads",
+    "wasm-neighbors",
     "wasm-ingress",
     "wasm-files",
     "wasm-hostile",
@@ -88,6 +90,11 @@ pub async fn measure(
         let built = tokio::task::block_in_place(|| built(target, "benches/guests", "--examples"))?;
         let module = built.join("examples/reads.wasm");
         in_time("wasm-reads", reads::measure(report, &module)).await?;
+    }
+    if wanted("wasm-neighbors") {
+        let built = tokio::task::block_in_place(|| built(target, "benches/guests", "--examples"))?;
+        let modules = built.join("examples");
+        in_time("wasm-neighbors", neighbors::measure(report, &modules)).await?;
     }
     if wanted("wasm-files") {
         in_time("wasm-files", files::measure(report)).await?;
