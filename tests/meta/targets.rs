@@ -64,7 +64,9 @@ fn every_dependency_is_used() {
             .collect();
         for dependency in package.normal_dependencies() {
             let name = dependency.name.as_str();
-            let is_used = text.contains(&format!("{}::", library_name(name)));
+            let library = library_name(name);
+            let uses = [format!("{library}::"), format!("with = \"{library}\"")];
+            let is_used = uses.iter().any(|path| text.contains(path));
             assert!(
                 is_used || FOR_FEATURES.contains(&(package.name.as_str(), name)),
                 "{} does not use {name}",

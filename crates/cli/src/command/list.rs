@@ -199,7 +199,7 @@ impl Services {
     }
 
     fn add(&mut self, object: &Value) -> Result<()> {
-        let identity = Identity::deserialize(&object["metadata"])?;
+        let identity = WithMetadata::<Identity>::deserialize(object)?.metadata;
         let service = Service(object);
         let ports = service.outside_ports();
         if !ports.is_empty()
