@@ -46,7 +46,7 @@ const CAUGHT: [(Mutation, u64); 36] = [
     (Mutation::TokenNotSpent, 7),
     (Mutation::KeysForLeavingMember, 3),
     (Mutation::BarrierOutlivesRequest, 1),
-    (Mutation::BarrierOutlivesHostCall, 1),
+    (Mutation::BarrierOutlivesHostCall, 8),
 ];
 
 /// How many seeds are tried, starting at the recorded one. A change in the random draws shifts the
