@@ -7,6 +7,8 @@
 //! network (or network-proxy, network-dns, network-services), containers (or containers-start,
 //! containers-many, containers-tunnel), wasm (or wasm-files, wasm-hostile, wasm-from-zero), plugins (or
 //! plugins-new, plugins-reused, plugins-echo, plugins-deploy, plugins-failover, plugins-restart),
+//! library (or library-start, library-objects, library-network, library-functions, library-logs,
+//! library-stores, library-plugins, library-calls),
 //! mounts (or mounts-handover, mounts-untar, mounts-pgbench); all of them without an argument.
 //!
 //! The part containers-neighbors measures a given binary against Docker Compose, and runs only when
@@ -31,8 +33,8 @@ use anyhow::Context as _;
 use coracle_benches::network::tunnel;
 use coracle_benches::peers::{api, envtest};
 use coracle_benches::{
-    Report, apply, backup, calls, client, containers, definitions, dev, jobs, languages, members,
-    mounts, network, overview, plugins, scale, volumes, wasm,
+    Report, apply, backup, calls, client, containers, definitions, dev, jobs, languages, library,
+    members, mounts, network, overview, plugins, scale, volumes, wasm,
 };
 
 /// The option that names the output of an earlier run.
@@ -102,6 +104,7 @@ fn run(arguments: &[String]) -> anyhow::Result<()> {
             env!("CARGO_TARGET_TMPDIR").as_ref(),
         )
         .await?;
+        library::measure(&mut report, |part| wanted("library") || wanted(part)).await?;
         if is_named("members-writes") {
             members::writes(&mut report).await?;
         }

@@ -12,6 +12,7 @@ pub mod definitions;
 pub mod dev;
 pub mod jobs;
 pub mod languages;
+pub mod library;
 pub mod members;
 pub mod mounts;
 pub mod network;
