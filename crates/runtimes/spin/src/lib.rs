@@ -16,6 +16,7 @@ mod error;
 mod file_server;
 mod handler;
 mod hosts;
+mod list_stream;
 mod locked;
 mod manifest;
 mod private_file;

@@ -1,17 +1,13 @@
 //! Spin's key-value interfaces. A store's label is the name of a bucket.
 
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
 use coracle_runtime::KeyValueError;
 use coracle_runtime_wasm::{Getter, Guest};
-use wasmtime::StoreContextMut;
 use wasmtime::component::{
-    ComponentType, Destination, FutureReader, Lift, Linker, Lower, Resource, StreamProducer,
-    StreamReader, StreamResult,
+    ComponentType, FutureReader, Lift, Linker, Lower, Resource, StreamReader,
 };
 
-use crate::bucket::{Bucket, Functions, Keys};
+use crate::bucket::{Bucket, Functions};
+use crate::list_stream::ListStream;
 use crate::{Concurrent, Single};
 
 pub(crate) const V2: &str = "fermyon:spin/key-value@2.0.0";
@@ -70,12 +66,16 @@ pub(crate) fn link_v3(
             Box::pin(async move {
                 let bucket = accessor
                     .with(|mut guest| caller(guest.data_mut()).table.get(&bucket).cloned())?;
-                let (keys, outcome) = match bucket.keys().await {
-                    Ok(keys) => (Some(keys), Ok(())),
+                let (mut listed, outcome) = match bucket.keys().await {
+                    Ok(listed) => (Some(listed), Ok(())),
                     Err(reason) => (None, Err(error(reason))),
                 };
+                let keys = listed
+                    .as_mut()
+                    .map_or_default(|it| std::mem::take(&mut it.keys));
                 accessor.with(|mut guest| {
-                    let stream = StreamReader::new(&mut guest, KeyStream(keys))?;
+                    let stream =
+                        StreamReader::new(&mut guest, ListStream::new(keys.into_iter(), listed))?;
                     let outcome = FutureReader::new(
                         &mut guest,
                         std::future::ready(wasmtime::Result::<_>::Ok(outcome)),
@@ -85,33 +85,4 @@ pub(crate) fn link_v3(
             })
         },
     )
-}
-
-/// Yields one key at a time, so that the unread keys stay charged to the budget.
-struct KeyStream(Option<Keys>);
-
-impl StreamProducer<Guest> for KeyStream {
-    type Item = String;
-    type Buffer = Option<String>;
-
-    fn poll_produce<'a>(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        _: StoreContextMut<'a, Guest>,
-        mut destination: Destination<'a, String, Option<String>>,
-        _: bool,
-    ) -> Poll<wasmtime::Result<StreamResult>> {
-        let key = self
-            .get_mut()
-            .0
-            .as_mut()
-            .and_then(|unread| unread.keys.pop_first());
-        let result = if key.is_some() {
-            StreamResult::Completed
-        } else {
-            StreamResult::Dropped
-        };
-        destination.set_buffer(key);
-        Poll::Ready(Ok(result))
-    }
 }

@@ -1,18 +1,16 @@
 //! Spin's SQLite interfaces. All versions have the same values and errors.
 
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
 use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{DatabaseError, SqlValue};
 use coracle_runtime_wasm::{Database, Getter, Guest, QueryResult, host_span};
 use wasmtime::StoreContextMut;
 use wasmtime::component::{
-    ComponentType, Destination, FutureReader, Lift, Linker, LinkerInstance, Lower, Resource,
-    ResourceType, StreamProducer, StreamReader, StreamResult,
+    ComponentType, FutureReader, Lift, Linker, LinkerInstance, Lower, Resource, ResourceType,
+    StreamReader,
 };
 
 use crate::bucket::State;
+use crate::list_stream::ListStream;
 use crate::{Concurrent, Single};
 
 /// In this version, a connection is a number instead of a resource.
@@ -290,9 +288,11 @@ pub(crate) fn link_concurrent(
                     Err(error) => return Ok((Err(error),)),
                 };
                 let columns = std::mem::take(&mut result.rows.columns);
-                result.rows.rows.reverse();
+                let rows = std::mem::take(&mut result.rows.rows)
+                    .into_iter()
+                    .map(Row::new);
                 accessor.with(|mut guest| {
-                    let rows = StreamReader::new(&mut guest, RowStream(result))?;
+                    let rows = StreamReader::new(&mut guest, ListStream::new(rows, result))?;
                     // The statement has finished, so reading its rows cannot fail.
                     let outcome = wasmtime::Result::<Result<(), Error>>::Ok(Ok(()));
                     let outcome = FutureReader::new(&mut guest, std::future::ready(outcome))?;
@@ -328,30 +328,4 @@ where
             Box::pin(accessor.with(|mut guest| call(guest.data_mut(), parameters)))
         },
     )
-}
-
-/// Yields one row at a time, so that the unread rows stay charged to the container. The next row is
-/// the last one.
-struct RowStream(QueryResult);
-
-impl StreamProducer<Guest> for RowStream {
-    type Item = Row;
-    type Buffer = Option<Row>;
-
-    fn poll_produce<'a>(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        _: StoreContextMut<'a, Guest>,
-        mut destination: Destination<'a, Row, Option<Row>>,
-        _: bool,
-    ) -> Poll<wasmtime::Result<StreamResult>> {
-        let row = self.get_mut().0.rows.rows.pop().map(Row::new);
-        let result = if row.is_some() {
-            StreamResult::Completed
-        } else {
-            StreamResult::Dropped
-        };
-        destination.set_buffer(row);
-        Poll::Ready(Ok(result))
-    }
 }
