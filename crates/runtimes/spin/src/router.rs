@@ -27,7 +27,7 @@ const INTERNAL: &str = ".spin.internal";
 const ROUTES_MAX: usize = 1_024;
 const ROUTE_BYTES_MAX: usize = 1_024;
 
-/// The routes of an application, in their order of precedence.
+/// The routes of an application, sorted by the [`Key`]s of their segments.
 #[derive(Debug)]
 pub(crate) struct Routes(Vec<Rule>);
 
@@ -47,6 +47,14 @@ enum Segment {
     /// Any single segment, which is passed to the component in this header.
     Named(HeaderName),
     /// All remaining segments, if any.
+    Rest,
+}
+
+/// What a segment matches.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Key<'a> {
+    Exact(&'a str),
+    Named,
     Rest,
 }
 
@@ -108,20 +116,50 @@ impl Routes {
                 rules.push(rule);
             }
         }
-        // At the first segment where two routes differ in kind, the more specific one wins. A route
-        // also sorts before the same route followed by a wildcard.
-        rules
-            .sort_by_cached_key(|rule| rule.segments.iter().map(Segment::rank).collect::<Vec<_>>());
+        // The sort is stable, so the first of two equivalent routes wins.
+        rules.sort_by(|left, right| left.keys().cmp(right.keys()));
         Ok(Self(rules))
+    }
+
+    fn find<'a>(&'a self, path: &'a str) -> Option<(&'a Rule, Found<'a>)> {
+        let path = path.trim_matches('/');
+        let rule = most_specific(&self.0, 0, path)?;
+        Some((rule, rule.wildcards(path)))
     }
 }
 
+/// Searches rules whose first `depth` segments have matched, and have left this much of the path.
+/// At the first segment where two matching routes differ in kind, the more specific one wins.
+fn most_specific<'a>(rules: &'a [Rule], depth: usize, left: &str) -> Option<&'a Rule> {
+    if rules.is_empty() {
+        return None;
+    }
+    let with = |key: Option<Key<'_>>| {
+        let order = |rule: &Rule| rule.segments.get(depth).map(Segment::key).cmp(&key);
+        let from = &rules[rules.partition_point(|rule| order(rule).is_lt())..];
+        &from[..from.partition_point(|rule| order(rule).is_eq())]
+    };
+    let specific = if left.is_empty() {
+        with(None).first()
+    } else {
+        let (first, after) = split_segment(left);
+        [Key::Exact(first), Key::Named]
+            .into_iter()
+            .find_map(|key| most_specific(with(Some(key)), depth + 1, after))
+    };
+    specific.or_else(|| with(Some(Key::Rest)).first())
+}
+
+fn split_segment(path: &str) -> (&str, &str) {
+    path.split_once('/').unwrap_or((path, ""))
+}
+
 impl Segment {
-    fn rank(&self) -> u8 {
+    fn key(&self) -> Key<'_> {
         match self {
-            Self::Exact(_) => 0,
-            Self::Named(_) => 1,
-            Self::Rest => 2,
+            Self::Exact(text) => Key::Exact(text),
+            Self::Named(_) => Key::Named,
+            Self::Rest => Key::Rest,
         }
     }
 }
@@ -178,25 +216,24 @@ impl Rule {
         })
     }
 
-    fn matches<'a>(&'a self, path: &'a str) -> Option<Found<'a>> {
-        let mut left = path.trim_matches('/');
+    fn keys(&self) -> impl Iterator<Item = Key<'_>> {
+        self.segments.iter().map(Segment::key)
+    }
+
+    /// Takes apart a path that this rule matches.
+    fn wildcards<'a>(&'a self, mut left: &'a str) -> Found<'a> {
         let mut named = Vec::new();
+        let mut rest = None;
         for segment in &self.segments {
-            let (first, after) = left.split_once('/').unwrap_or((left, ""));
+            let (first, after) = split_segment(left);
             match segment {
-                Segment::Rest => {
-                    return Some(Found {
-                        named,
-                        rest: Some(left),
-                    });
-                }
-                Segment::Named(header) if !left.is_empty() => named.push((header, first)),
-                Segment::Exact(text) if text == first => {}
-                _ => return None,
+                Segment::Exact(_) => {}
+                Segment::Named(header) => named.push((header, first)),
+                Segment::Rest => rest = Some(left),
             }
             left = after;
         }
-        left.is_empty().then_some(Found { named, rest: None })
+        Found { named, rest }
     }
 }
 
@@ -248,12 +285,7 @@ impl Router for SpinRouter {
             Some(_) => return respond(StatusCode::NOT_FOUND, Bytes::new()),
             None => {}
         }
-        let found = self
-            .routes
-            .0
-            .iter()
-            .find_map(|rule| Some((rule, rule.matches(path)?)));
-        let Some((rule, Found { named, rest })) = found else {
+        let Some((rule, Found { named, rest })) = self.routes.find(path) else {
             return respond(StatusCode::NOT_FOUND, Bytes::new());
         };
         let component = match &rule.target {

@@ -109,6 +109,24 @@ fn an_exact_route_comes_before_a_named_wildcard_and_that_before_the_longest_pref
 }
 
 #[test]
+fn a_wildcard_takes_a_path_whose_exact_segments_lead_to_no_route() {
+    let routes = ["/b/:y", "/b/:x", "/a/b/c", "/:x/b/d", "/a/...", "/:x/:y/e"].map(Value::from);
+    let (router, _) = router(&routes, &[]).unwrap();
+    for (path, wanted) in [
+        ("/a/b/c", "c2 "),
+        ("/a/b/d", "c4 /b/d"),
+        ("/b/b/d", "c3 "),
+        ("/b/b/e", "c5 "),
+        ("/b//e", "c5 "),
+        ("/b/b", "c0 "),
+        ("/b", "404"),
+        ("/b/b/d/e", "404"),
+    ] {
+        assert_eq!(from_client(&router, path).0, wanted, "{path}");
+    }
+}
+
+#[test]
 fn a_route_that_cannot_match_is_refused_and_one_that_gets_no_request_is_named() {
     for route in [
         json!("/a/*/b"),
