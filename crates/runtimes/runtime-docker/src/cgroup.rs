@@ -2,7 +2,9 @@
 //! parent cgroup, but sets no limits on that parent.
 //!
 //! Setting them here requires root, and the Engine on the same machine. Pods without shared limits
-//! get no cgroup. Every function may block.
+//! get no cgroup.
+//!
+//! This module also reads the usage of a container from its own cgroup. Every function may block.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +12,7 @@ use std::{fs, io};
 
 use coracle_api::Uid;
 use coracle_os::task::spawn_on_thread;
-use coracle_runtime::{SharedLimits, check_memory_limit};
+use coracle_runtime::{SharedLimits, Usage, check_memory_limit};
 
 use crate::error::DockerError;
 
@@ -18,10 +20,73 @@ const ROOT: &str = "/sys/fs/cgroup";
 /// The CPU quota period in microseconds, which is the default of the kubelet and the kernel.
 pub(crate) const CPU_PERIOD: i64 = 100_000;
 
+/// The directory in which the cgroups are mounted.
+#[derive(Clone, Debug)]
+pub(crate) struct Root(PathBuf);
+
+impl Root {
+    pub(crate) fn of_machine() -> Self {
+        Self(ROOT.into())
+    }
+
+    fn is_version_2(&self) -> bool {
+        self.0.join("cgroup.controllers").exists()
+    }
+
+    fn hierarchy(&self, controller: &str) -> PathBuf {
+        if self.is_version_2() {
+            self.0.clone()
+        } else {
+            self.0.join(controller)
+        }
+    }
+
+    /// Returns the bytes in use, excluding the file cache that the kernel can drop.
+    fn working_set(&self, directory: &Path) -> Option<u64> {
+        let (used, idle) = if self.is_version_2() {
+            ("memory.current", "inactive_file ")
+        } else {
+            ("memory.usage_in_bytes", "total_inactive_file ")
+        };
+        let idle = field(&directory.join("memory.stat"), idle)?;
+        Some(number(&directory.join(used))?.saturating_sub(idle))
+    }
+
+    /// Measures the container with this Docker ID. `cgroups` is `/proc/PID/cgroup` of one of its
+    /// processes.
+    pub(crate) fn usage(&self, cgroups: &str, container: &str) -> Option<Usage> {
+        let is_version_2 = self.is_version_2();
+        let directory = |controller: &str| {
+            let listed_as = if is_version_2 { "" } else { controller };
+            let path = cgroups.lines().find_map(|line| {
+                let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+                let mut controllers = controllers.split(',');
+                controllers.any(|it| it == listed_as).then_some(path)
+            })?;
+            // The process may have moved to a cgroup below the container's, as systemd does.
+            let ancestors = Path::new(path).ancestors();
+            let own = ancestors.filter(|it| it.to_string_lossy().contains(container));
+            Some(self.hierarchy(controller).join(own.last()?))
+        };
+        let cpu = directory("cpuacct")?;
+        let cpu_nanos = if is_version_2 {
+            field(&cpu.join("cpu.stat"), "usage_usec ")?.saturating_mul(1_000)
+        } else {
+            number(&cpu.join("cpuacct.usage"))?
+        };
+        Some(Usage {
+            cpu_nanos,
+            memory_bytes: self.working_set(&directory("memory")?)?,
+            processes: number(&directory("pids")?.join("pids.current"))?,
+            ..Usage::default()
+        })
+    }
+}
+
 /// The cgroup of one pod.
 #[derive(Clone, Debug)]
 pub(crate) struct PodCgroup {
-    root: PathBuf,
+    root: Root,
     name: String,
     /// Whether the Engine's cgroup driver is systemd, which would undo direct writes to the files.
     by_systemd: bool,
@@ -32,11 +97,11 @@ impl PodCgroup {
     /// proves that this process can see the Engine's cgroups.
     pub(crate) fn beside(pod: &Uid, sandbox_id: &str) -> Result<Self, DockerError> {
         let cgroup = Self {
-            root: ROOT.into(),
+            root: Root::of_machine(),
             name: name(pod),
             by_systemd: false,
         };
-        let top = cgroup.hierarchy("memory");
+        let top = cgroup.root.hierarchy("memory");
         let by_systemd = top
             .join(format!("system.slice/docker-{sandbox_id}.scope"))
             .is_dir();
@@ -77,39 +142,13 @@ impl PodCgroup {
 
     /// Rejects a memory limit below the current usage.
     pub(crate) fn check(&self, limits: SharedLimits) -> Result<(), DockerError> {
-        check_memory_limit("pod", limits.memory, self.working_set().unwrap_or(0))
+        let used = self.root.working_set(&self.directory("memory"));
+        check_memory_limit("pod", limits.memory, used.unwrap_or(0))
             .map_err(DockerError::MemoryLimit)
     }
 
-    fn is_version_2(&self) -> bool {
-        self.root.join("cgroup.controllers").exists()
-    }
-
-    fn hierarchy(&self, controller: &str) -> PathBuf {
-        if self.is_version_2() {
-            self.root.clone()
-        } else {
-            self.root.join(controller)
-        }
-    }
-
     fn directory(&self, controller: &str) -> PathBuf {
-        self.hierarchy(controller).join(&self.name)
-    }
-
-    /// Returns the bytes in use, excluding the file cache that the kernel can drop.
-    fn working_set(&self) -> Option<u64> {
-        let (used, idle) = if self.is_version_2() {
-            ("memory.current", "inactive_file ")
-        } else {
-            ("memory.usage_in_bytes", "total_inactive_file ")
-        };
-        let directory = self.directory("memory");
-        let parts = fs::read_to_string(directory.join("memory.stat")).ok()?;
-        let idle = parts
-            .lines()
-            .find_map(|line| line.strip_prefix(idle)?.parse().ok())?;
-        Some(number(&directory.join(used))?.saturating_sub(idle))
+        self.root.hierarchy(controller).join(&self.name)
     }
 
     fn write(&self, limits: SharedLimits) -> io::Result<()> {
@@ -121,7 +160,7 @@ impl PodCgroup {
         let text = |limit: Option<u64>, none: &str| {
             limit.map_or_else(|| none.to_owned(), |limit| limit.to_string())
         };
-        if self.is_version_2() {
+        if self.root.is_version_2() {
             fs::write(memory.join("memory.max"), text(limits.memory, "max"))?;
             return fs::write(cpu.join("cpu.max"), text(quota, "max"));
         }
@@ -205,6 +244,13 @@ fn number(file: &Path) -> Option<u64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
+/// Reads the number from the line that begins with `prefix`.
+fn field(file: &Path, prefix: &str) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    text.lines()
+        .find_map(|line| line.strip_prefix(prefix)?.parse().ok())
+}
+
 fn systemctl(arguments: &[&str]) -> io::Result<()> {
     let output = Command::new("systemctl").args(arguments).output()?;
     if output.status.success() {
@@ -220,12 +266,52 @@ fn systemctl(arguments: &[&str]) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    /// Returns the CPU time, memory and processes of the container `abc`.
+    fn usage(cgroups: &str, files: &[(&str, &str)]) -> Option<[u64; 3]> {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in files {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let usage = Root(root.path().into()).usage(cgroups, "abc")?;
+        Some([usage.cpu_nanos, usage.memory_bytes, usage.processes])
+    }
+
+    #[test]
+    fn usage_is_read_from_the_cgroup_of_the_whole_container_in_both_versions() {
+        let cgroups = "3:pids:/docker/abc\n2:memory:/docker/abc\n1:cpu,cpuacct:/docker/abc\n0::/\n";
+        let files = [
+            ("cpuacct/docker/abc/cpuacct.usage", "7000\n"),
+            ("memory/docker/abc/memory.usage_in_bytes", "900\n"),
+            (
+                "memory/docker/abc/memory.stat",
+                "inactive_file 1\ntotal_inactive_file 400\n",
+            ),
+            ("pids/docker/abc/pids.current", "3\n"),
+        ];
+        assert_eq!(usage(cgroups, &files), Some([7_000, 500, 3]));
+        assert_eq!(usage(cgroups, &files[..3]), None);
+        let files = [
+            ("cgroup.controllers", "cpu memory pids"),
+            (
+                "system/docker-abc.scope/cpu.stat",
+                "usage_usec 7\nuser_usec 5\n",
+            ),
+            ("system/docker-abc.scope/memory.current", "900\n"),
+            ("system/docker-abc.scope/memory.stat", "inactive_file 400\n"),
+            ("system/docker-abc.scope/pids.current", "3\n"),
+        ];
+        let cgroups = "0::/system/docker-abc.scope/init.scope\n";
+        assert_eq!(usage(cgroups, &files), Some([7_000, 500, 3]));
+    }
+
     #[test]
     fn version_2_takes_limits_down_to_the_working_set() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("cgroup.controllers"), "cpu memory").unwrap();
         let cgroup = PodCgroup {
-            root: root.path().into(),
+            root: Root(root.path().into()),
             name: name(&"a-b".into()),
             by_systemd: false,
         };

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use coracle_api::Uid;
 use coracle_base::Collect as _;
@@ -46,6 +46,8 @@ pub(crate) struct Tracked {
     pub(crate) docker: String,
     pub(crate) state: State,
     pub(crate) stop_signal: String,
+    /// The container's first process, once the Engine has named it.
+    pub(crate) pid: Arc<OnceLock<i64>>,
     /// Whether the container has a terminal.
     pub(crate) tty: bool,
     /// The TCP ports that make the container ready as soon as it listens on them.
@@ -67,6 +69,7 @@ impl Tracked {
             docker,
             state,
             stop_signal,
+            pid: Arc::default(),
             tty: false,
             awaited_ports: Vec::new(),
             drained,
@@ -94,10 +97,18 @@ struct KnownSandbox {
 /// What is known about the ports of each running container.
 pub(crate) type Listeners = BTreeMap<ContainerId, KnownListeners>;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct KnownListeners {
-    pub(crate) pid: i64,
     pub(crate) reported: Vec<u16>,
+    pub(crate) last_scan: Option<Scan>,
+}
+
+/// A reading of a pod's socket tables.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scan {
+    pub(crate) at: Instant,
+    /// The numbers of TCP sockets for IPv4 and for IPv6, just before the reading.
+    pub(crate) sockets: [Option<u64>; 2],
 }
 
 /// More permits than a node has pods, so that only shutdown ever waits for them.

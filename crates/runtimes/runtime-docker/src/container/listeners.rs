@@ -3,6 +3,9 @@
 //!
 //! It reads the kernel's socket tables below `/proc/PID/net`, which needs no privilege. It finds
 //! nothing if the Engine's processes are not visible, as with an Engine in a virtual machine.
+//!
+//! To print a table, the kernel walks through the hash table of the whole machine's connections,
+//! which takes milliseconds. Its counts of a pod's sockets cost nearly nothing.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -12,14 +15,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::Docker;
-use bollard::query_parameters::InspectContainerOptions;
-use coracle_os::task::spawn_on_thread;
 use coracle_runtime::{ContainerId, LOOPBACK_PORTS_MAX, RuntimeEvent};
+use tokio::time::Instant;
 
-use crate::shared::{KnownListeners, Shared, State, Tracked};
+use super::process::{self, Process};
+use crate::shared::{Scan, Shared, State, Tracked};
 
 /// The most listeners that are read from one table.
 const LISTENERS_MAX: usize = 1024;
+/// How often the tables are read while the numbers of sockets stay the same. A listener may have
+/// taken the place of another socket.
+const RESCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// How long a new container's ports are watched. After that, the agent counts it as ready anyway.
 const START_WATCH: Duration = Duration::from_secs(1);
 const START_POLL: Duration = Duration::from_millis(25);
@@ -38,30 +44,37 @@ pub(crate) async fn report(shared: &Shared) {
         if tracked.state != State::Running {
             continue;
         }
-        let known = match before.remove(&id) {
-            Some(known) => Some(known),
-            None => inspect(&docker, &tracked.docker).await,
-        };
-        let Some(KnownListeners { pid, reported }) = known else {
-            continue;
-        };
-        let reading = spawn_on_thread(move || read(pid, &tracked.docker));
-        let found = reading.await.ok().flatten();
-        let ports = found.map_or_else(|| reported.clone(), |it| only_on_loopback(it.into_iter()));
-        if ports != reported {
-            shared.emit(RuntimeEvent::LoopbackPorts {
-                id: id.clone(),
-                ports: ports.clone(),
-            });
+        let mut known = before.remove(&id).unwrap_or_default();
+        let last = known.last_scan;
+        let scanning = process::read(&docker, &tracked, move |process| scan(process, last));
+        if let Some((scan, found)) = scanning.await {
+            known.last_scan = Some(scan);
+            let ports = only_on_loopback(found.into_iter());
+            if ports != known.reported {
+                known.reported.clone_from(&ports);
+                let id = id.clone();
+                shared.emit(RuntimeEvent::LoopbackPorts { id, ports });
+            }
         }
-        listeners.insert(
-            id,
-            KnownListeners {
-                pid,
-                reported: ports,
-            },
-        );
+        listeners.insert(id, known);
     }
+}
+
+/// Reads the listeners, unless nothing suggests that they have changed since the last scan.
+fn scan(process: &Process, last: Option<Scan>) -> Option<(Scan, Vec<SocketAddr>)> {
+    let count = |(file, prefix)| {
+        let text = fs::read_to_string(process.directory.join(file)).ok()?;
+        let (_, rest) = text.split_once::<&str>(prefix)?;
+        rest.split_whitespace().next()?.parse().ok()
+    };
+    let sockets = [
+        ("net/sockstat", "TCP: inuse"),
+        ("net/sockstat6", "TCP6: inuse"),
+    ]
+    .map(count);
+    let at = Instant::now();
+    let is_due = last.is_none_or(|last| last.sockets != sockets || at >= last.at + RESCAN_INTERVAL);
+    is_due.then(|| (Scan { at, sockets }, read(process)))
 }
 
 /// Reports when a container that has just started listens on all its [`Tracked::awaited_ports`].
@@ -86,12 +99,8 @@ pub(crate) fn watch_start(
 
 /// Returns `None` if the container's sockets cannot be read.
 async fn until_listening(docker: &Docker, tracked: &Tracked) -> Option<()> {
-    let pid = inspect(docker, &tracked.docker).await?.pid;
     loop {
-        let container = tracked.docker.clone();
-        let found = spawn_on_thread(move || read(pid, &container))
-            .await
-            .ok()??;
+        let found = process::read(docker, tracked, |process| Some(read(process))).await?;
         let is_open = |port: &u16| {
             found
                 .iter()
@@ -104,29 +113,16 @@ async fn until_listening(docker: &Docker, tracked: &Tracked) -> Option<()> {
     }
 }
 
-async fn inspect(docker: &Docker, container: &str) -> Option<KnownListeners> {
-    let found = docker.inspect_container(container, None::<InspectContainerOptions>);
-    Some(KnownListeners {
-        pid: found.await.ok()?.state?.pid?,
-        reported: Vec::new(),
-    })
-}
-
-fn read(pid: i64, container: &str) -> Option<Vec<SocketAddr>> {
-    // The number may belong to another process in this PID namespace, or may have been reused.
-    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    if !groups.contains(container) {
-        return None;
-    }
+fn read(process: &Process) -> Vec<SocketAddr> {
     // A kernel without IPv6 lacks the second table.
-    let tables = ["tcp", "tcp6"].map(|table| File::open(format!("/proc/{pid}/net/{table}")));
+    let tables = ["net/tcp", "net/tcp6"].map(|table| File::open(process.directory.join(table)));
     let listeners = tables.into_iter().flatten().flat_map(|table| {
         // A table has a header, then the listeners, and then any number of connections.
         let lines = BufReader::new(table).lines().skip(1);
         let listeners = lines.map_while(|line| listener(&line.ok()?));
         listeners.take(LISTENERS_MAX)
     });
-    Some(listeners.collect())
+    listeners.collect()
 }
 
 /// Parses a line such as `0: 0100007F:1F90 00000000:0000 0A ...`.
@@ -169,6 +165,34 @@ fn only_on_loopback(listeners: impl Iterator<Item = SocketAddr>) -> Vec<u16> {
 #[cfg(all(test, target_endian = "little"))]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_tables_are_read_again_when_the_number_of_sockets_changes_or_time_has_passed() {
+        let directory = tempfile::tempdir().unwrap();
+        let net = directory.path().join("net");
+        fs::create_dir(&net).unwrap();
+        fs::write(
+            net.join("tcp"),
+            "header\n0: 0100007F:0050 00000000:0000 0A\n",
+        )
+        .unwrap();
+        let process = Process {
+            directory: directory.path().into(),
+            cgroups: String::new(),
+        };
+        let (mut last, found) = scan(&process, None).unwrap();
+        assert_eq!(found, [SocketAddr::from(([127, 0, 0, 1], 80))]);
+        for (file, counts) in [
+            ("sockstat", "sockets: used 3\nTCP: inuse 1 orphan 0 tw 0\n"),
+            ("sockstat6", "TCP6: inuse 1\nUDP6: inuse 0\n"),
+        ] {
+            fs::write(net.join(file), counts).unwrap();
+            (last, _) = scan(&process, Some(last)).unwrap();
+            assert!(scan(&process, Some(last)).is_none());
+        }
+        tokio::time::advance(RESCAN_INTERVAL).await;
+        assert!(scan(&process, Some(last)).is_some());
+    }
 
     #[test]
     fn a_port_counts_if_all_of_its_listeners_are_on_loopback() {

@@ -20,13 +20,11 @@ pub(crate) async fn container(
     id: &ContainerId,
     limits: &Limits,
 ) -> Result<(), DockerError> {
-    let name = shared
-        .container(id)
-        .ok_or(DockerError::ContainerNotFound)?
-        .docker;
+    let tracked = shared.container(id).ok_or(DockerError::ContainerNotFound)?;
+    let name = &tracked.docker;
     let docker = shared.engine.client()?;
     let found = docker
-        .inspect_container(&name, None::<InspectContainerOptions>)
+        .inspect_container(name, None::<InspectContainerOptions>)
         .await;
     let old = found?.host_config.unwrap_or_default();
     let mut new = HostConfig::default();
@@ -37,7 +35,7 @@ pub(crate) async fn container(
         .memory
         .is_some_and(|bytes| bytes < had.unwrap_or(MEMORY_UNLIMITED))
     {
-        let used = stats::measure(&docker, &name)
+        let used = stats::measure(&docker, &tracked)
             .await
             .ok_or(DockerError::MemoryUsageUnknown)?;
         check_memory_limit("container", limits.memory, used.memory_bytes)
@@ -70,7 +68,7 @@ pub(crate) async fn container(
     };
     // The pod's limit must grow before its container's and shrink after it, so set it twice.
     limit_pod().await?;
-    docker.update_container(&name, update).await?;
+    docker.update_container(name, update).await?;
     limit_pod().await
 }
 

@@ -1,4 +1,4 @@
-//! The resource usage of containers, as Docker measures it.
+//! The resource usage of containers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,9 @@ use coracle_api::Uid;
 use coracle_runtime::Usage;
 use futures_util::stream::{self, StreamExt as _};
 
-use crate::shared::{Shared, State};
+use super::process;
+use crate::cgroup::Root;
+use crate::shared::{Shared, State, Tracked};
 
 /// The maximum number of containers measured concurrently.
 const CONCURRENT_STATS_MAX: usize = 8;
@@ -27,7 +29,7 @@ pub(crate) async fn usage(shared: &Arc<Shared>) -> BTreeMap<String, Usage> {
         .filter(|(_, tracked)| tracked.state == State::Running);
     let measured = stream::iter(running).map(|(id, tracked)| {
         let docker = docker.clone();
-        async move { Some((id.to_string(), measure(&docker, &tracked.docker).await?)) }
+        async move { Some((id.to_string(), measure(&docker, &tracked).await?)) }
     });
     measured
         .buffer_unordered(CONCURRENT_STATS_MAX)
@@ -64,12 +66,21 @@ pub(crate) async fn written(shared: &Shared, pod: &Uid) -> BTreeMap<String, u64>
         .await
 }
 
-pub(crate) async fn measure(docker: &Docker, id: &str) -> Option<Usage> {
+/// Measures a container. Asking the Engine is the last resort, because that costs milliseconds of
+/// CPU time, and Docker 20.10 answers only once a second.
+pub(crate) async fn measure(docker: &Docker, tracked: &Tracked) -> Option<Usage> {
+    let container = tracked.docker.clone();
+    let reading = process::read(docker, tracked, move |process| {
+        Root::of_machine().usage(&process.cgroups, &container)
+    });
+    if let Some(usage) = reading.await {
+        return Some(usage);
+    }
     let options = StatsOptions {
         stream: false,
         one_shot: true,
     };
-    let mut stats = std::pin::pin!(docker.stats(id, Some(options)));
+    let mut stats = std::pin::pin!(docker.stats(&tracked.docker, Some(options)));
     stats.next().await?.ok().map(|stats| usage_of(&stats))
 }
 
