@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Uid;
@@ -50,6 +51,8 @@ const LINE_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of files that stay open between writes. A node may run more containers than
 /// its open-file limit allows.
 const OPEN_FILES_MAX: usize = 16;
+/// How long lines that come in quick succession are collected for the file and the followers.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// A line, or one part of a line that was split.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +90,8 @@ struct InstanceLog {
     written: usize,
     /// Whether a failure to save the log has been reported.
     has_warned: bool,
+    /// Whether a task will soon save the new lines and notify followers.
+    is_batching: bool,
     /// Publishes the total number of lines, and whether the instance has terminated.
     changes: watch::Sender<(u64, bool)>,
 }
@@ -192,6 +197,12 @@ impl LogStore {
                 recorder.record_line(id, &line.text);
             }
         }
+        if !log.is_batching || log.terminated {
+            self.publish(id, log);
+        }
+    }
+
+    fn publish(&self, id: &ContainerId, log: &mut InstanceLog) {
         if let Some(directory) = self.directory.get() {
             self.save(directory, id, log);
         }
@@ -274,7 +285,10 @@ impl LogStore {
 
     /// Continues the log of a container that outlived the previous process.
     pub(crate) fn resumed(&self, id: &ContainerId) {
-        self.change(id, |log| log.terminated = false);
+        self.change(id, |log| {
+            log.terminated = false;
+            log.is_batching = false;
+        });
     }
 
     /// Returns the time of the last retained output on one of an instance's streams.
@@ -300,14 +314,37 @@ impl LogStore {
 
     /// Appends a container's output.
     pub(crate) fn append(&self, id: &ContainerId, stream: LogStream, bytes: &[u8], at: Timestamp) {
+        self.change(id, |log| log.append(stream, bytes, at));
+    }
+
+    /// Like [`Self::append`], for a runtime that delivers each line separately, and that continues
+    /// at [`Self::written_until`] after a crash. A burst reaches the file and the followers in
+    /// batches.
+    pub(crate) fn append_batched(
+        self: &Arc<Self>,
+        id: &ContainerId,
+        stream: LogStream,
+        bytes: &[u8],
+        at: Timestamp,
+    ) {
         self.change(id, |log| {
-            log.append(stream, bytes, at);
-            // Output can arrive after the container's exit, and no second exit will follow to
-            // finish it.
-            if log.terminated {
-                log.finish_lines();
+            let is_recent = |last: &Line| at.saturating_since(last.at) < BATCH_DELAY;
+            if !log.is_batching && log.lines.back().is_some_and(is_recent) {
+                log.is_batching = true;
+                coracle_os::task::spawn(Arc::clone(self).finish_batch(id.clone()));
             }
+            log.append(stream, bytes, at);
         });
+    }
+
+    async fn finish_batch(self: Arc<Self>, id: ContainerId) {
+        tokio::time::sleep(BATCH_DELAY).await;
+        if let Some(shared) = self.instances(&id.pod, &id.container)
+            && let Some(log) = shared.lock().get_mut(&id.instance)
+        {
+            log.is_batching = false;
+            self.publish(&id, log);
+        }
     }
 
     /// Handles a runtime's report of an exit.
@@ -486,6 +523,7 @@ impl Default for InstanceLog {
             saved: None,
             written: 0,
             has_warned: false,
+            is_batching: false,
             changes: watch::channel((0, false)).0,
         }
     }
@@ -511,7 +549,7 @@ impl InstanceLog {
             let is_long = rest.len() > LINE_BYTES_MAX;
             let Some(length) = end.or(is_long.then_some(LINE_BYTES_MAX)) else {
                 self.unfinished.insert(stream as u8, (began, rest.into()));
-                return;
+                break;
             };
             self.push(Line {
                 at: began,
@@ -523,6 +561,10 @@ impl InstanceLog {
             if end.is_some() {
                 began = at;
             }
+        }
+        // Output can arrive after the container's exit, and no second exit will follow to finish it.
+        if self.terminated {
+            self.finish_lines();
         }
     }
 

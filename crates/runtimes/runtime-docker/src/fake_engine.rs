@@ -74,11 +74,11 @@ async fn serve(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, answers: 
         .lines()
         .next()
         .unwrap()
-        .trim_end_matches(" HTTP/1.1")
-        .split_once(' ')
+        .rsplit_once(" HTTP/")
+        .and_then(|(request, _version)| request.split_once(' '))
         .unwrap();
     // Check and strip the version prefix, so that `/v1.41/images` becomes `/images`. Only version
-    // negotiation and a terminal's log, which is the same in all versions, may omit it.
+    // negotiation and a log, which is the same in all versions, may omit it.
     assert!(
         path.starts_with("/v1.") || path == "/version" || path.contains("/logs?"),
         "{path} names no version"

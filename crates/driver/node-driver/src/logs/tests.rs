@@ -1,6 +1,4 @@
 #[cfg(all(target_os = "linux", feature = "wasm"))]
-use std::time::Duration;
-#[cfg(all(target_os = "linux", feature = "wasm"))]
 use std::time::Instant;
 
 use super::*;
@@ -34,6 +32,28 @@ async fn read(logs: &SharedLogs, options: LogOptions) -> Option<String> {
         text.push_str(&String::from_utf8_lossy(&piece.unwrap()));
     }
     Some(text)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_is_saved_in_batches_and_in_full_at_the_exit() {
+    let directory = tempfile::tempdir().unwrap();
+    let logs = SharedLogs::default();
+    logs.persist_in(directory.path()).unwrap();
+    let write = |second| logs.append_batched(&id(0), LogStream::Stdout, b"line\n", at(second));
+    let saved = || {
+        load_instance(&path(directory.path(), &id(0)))
+            .unwrap()
+            .count()
+    };
+    [1, 2, 2, 2].into_iter().for_each(write);
+    assert_eq!(saved(), 2);
+    let shared = logs.instances(&id(0).pod, "web").unwrap();
+    let mut follower = shared.lock()[&0].changes.subscribe();
+    follower.changed().await.unwrap();
+    assert_eq!((follower.borrow().0, saved()), (4, 4));
+    write(2);
+    logs.mark_terminated(&id(0), false);
+    assert_eq!((*follower.borrow(), saved()), ((5, true), 5));
 }
 
 #[tokio::test]

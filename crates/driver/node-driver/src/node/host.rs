@@ -165,7 +165,7 @@ impl RuntimeHost for Host {
     }
 
     fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]) {
-        self.logs.append(container, stream, bytes, at);
+        self.logs.append_batched(container, stream, bytes, at);
     }
 
     fn has_log_room(&self, container: &ContainerId, waker: &std::task::Waker) -> bool {

@@ -15,12 +15,12 @@ use bollard::errors::Error;
 use bollard::query_parameters::LogsOptionsBuilder;
 use coracle_base::Timestamp;
 use coracle_runtime::{ContainerId, LogStream};
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::StreamExt as _;
 
 use crate::engine::{is_conflict, is_missing, pause};
 use crate::shared::{Shared, State, Tracked};
 
-mod terminal;
+mod chunks;
 
 /// The initial and maximum idle time before the reader checks for missed output. An Engine that
 /// rotates its log under load may permanently lose its follower (seen with 20.10).
@@ -173,22 +173,8 @@ impl Reader {
     ) -> Remaining {
         let client = shared.engine.connected().await;
         let docker = tracked.docker.as_str();
-        let since = self.since();
-        let mut stream = if self.tty {
-            let chunks = terminal::chunks(&shared.options.socket, docker, since, follows);
-            chunks
-                .map_ok(|message| LogOutput::Console { message })
-                .boxed()
-        } else {
-            let options = LogsOptionsBuilder::new()
-                .follow(follows)
-                .stdout(true)
-                .stderr(true)
-                .timestamps(true);
-            client
-                .logs(docker, Some(options.since(since).build()))
-                .boxed()
-        };
+        let socket = &shared.options.socket;
+        let mut stream = chunks::request(socket, docker, self.since(), follows, self.tty).boxed();
         let is_old_docker = client.client_version() <= DOCKER_20_10 && !shared.engine.is_podman();
         // Work on a copy, which counts down the chunks that the host already has.
         let mut delivered = self.cursors;
@@ -253,7 +239,7 @@ impl Reader {
                 }
                 // Podman's chunks have any length.
                 let is_local = !self.tty && !shared.engine.is_podman();
-                let is_last = is_local && cursor.in_line && text.len() < terminal::CHUNK_BYTES;
+                let is_last = is_local && cursor.in_line && text.len() < chunks::CHUNK_BYTES;
                 cursor.may_lack_newline = is_last && !text.ends_with(b"\n");
                 cursor.advance(at, text);
                 shared.host.log_at(id, output, at, text);

@@ -97,6 +97,21 @@ async fn an_interrupted_log_is_requested_again_and_engine_errors_stay_out_of_it(
     assert_eq!(read(&engine, false).await, ["first\nlast", ""]);
 }
 
+#[tokio::test]
+async fn a_frame_that_breaks_off_is_logged_whole_from_the_next_request() {
+    let whole = [frame(1, 5_000, "first\n"), frame(1, 6_000, "last\n")].concat();
+    let broke = AtomicBool::new(false);
+    let engine = FakeEngine::new(move |request| match request {
+        request if request.starts_with(FOLLOWING) && !broke.swap(true, Ordering::Relaxed) => {
+            (200, whole[..whole.len() - 2].to_vec())
+        }
+        request if request.starts_with("GET /containers/docker-id/logs") => (200, whole.clone()),
+        "GET /containers/docker-id/json" => (200, ENDED.to_vec()),
+        _ => (404, Vec::new()),
+    });
+    assert_eq!(read(&engine, false).await, ["first\nlast\n", ""]);
+}
+
 /// Follows a log whose lines are their numbers, each written this many milliseconds after `start`.
 async fn follow_numbers(start: i64, numbers: &[i64]) -> String {
     let line = |number: &i64| frame(1, start + number, &format!("{number}\n"));
@@ -126,7 +141,7 @@ async fn no_line_is_lost_when_the_clock_is_set_back() {
 #[tokio::test]
 async fn a_long_terminal_line_contains_no_timestamps() {
     let stamp = stamp(5_000);
-    let long = "x".repeat(terminal::CHUNK_BYTES);
+    let long = "x".repeat(chunks::CHUNK_BYTES);
     let whole = format!("{stamp} {long}{stamp} {long}{stamp} end\r\n{stamp} last").into_bytes();
     let engine = FakeEngine::new(move |request| match request {
         request if request.starts_with("GET /containers/docker-id/logs") => (200, whole.clone()),
