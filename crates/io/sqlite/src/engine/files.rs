@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use coracle_volume::{FileError, FileSystem, InodeId, Name, NewInode, Permissions};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
+use super::pages::Pages;
 use super::pending::Pending;
 
 /// The number of locks in SQLite's WAL index.
@@ -67,6 +68,7 @@ struct Holders {
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) volume: Arc<dyn FileSystem>,
+    pages: Pages,
     /// Set once the database is in WAL mode. From then on, no connection may lock the whole file,
     /// which it would need to leave that mode or to delete the WAL.
     pub(super) is_shared: AtomicBool,
@@ -87,6 +89,7 @@ pub(super) struct Files {
 impl Files {
     pub(super) fn new(volume: Arc<dyn FileSystem>) -> Self {
         Self {
+            pages: Pages::new(Arc::clone(&volume)),
             volume,
             is_shared: AtomicBool::new(false),
             regions: Mutex::default(),
@@ -242,7 +245,12 @@ impl File {
         if self.pending.overlaps(offset, buffer.len()) {
             self.flush()?;
         }
-        self.files.volume.read(self.inode, offset, buffer)
+        self.files.pages.read(self.inode, offset, buffer)
+    }
+
+    pub(super) fn truncate(&mut self, length: u64) -> Result<(), FileError> {
+        self.flush()?;
+        self.files.pages.truncate(self.inode, length)
     }
 
     /// A write to the WAL may stay pending until [`Self::flush`].
@@ -253,7 +261,7 @@ impl File {
             return Ok(());
         }
         if self.role != Role::Wal {
-            return self.files.volume.write(self.inode, offset, bytes);
+            return self.files.pages.write(self.inode, offset, bytes);
         }
         self.discard_rolled_back();
         let length = bytes.len();
@@ -280,9 +288,7 @@ impl File {
     pub(super) fn flush(&mut self) -> Result<(), FileError> {
         self.discard_rolled_back();
         for run in self.pending.runs() {
-            self.files
-                .volume
-                .write(self.inode, run.offset, &run.bytes)?;
+            self.files.pages.write(self.inode, run.offset, &run.bytes)?;
         }
         self.pending = Pending::default();
         Ok(())

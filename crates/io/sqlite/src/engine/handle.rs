@@ -35,6 +35,47 @@ enum StepError {
     Stopped(#[from] RecvError),
 }
 
+/// The reply of a request that the session has finished, but that the volume may not have confirmed.
+pub(crate) struct Answer {
+    reply: Reply,
+    unconfirmed: Option<Unconfirmed>,
+}
+
+struct Unconfirmed {
+    done: oneshot::Receiver<Result<(), FileError>>,
+    /// Pays for the thread that waits for the volume.
+    _slot: Arc<Guard>,
+}
+
+impl From<Reply> for Answer {
+    fn from(reply: Reply) -> Self {
+        Self {
+            reply,
+            unconfirmed: None,
+        }
+    }
+}
+
+impl Answer {
+    pub(crate) fn continues_session(&self) -> bool {
+        self.reply.continues_session()
+    }
+
+    /// Waits until the client may see the reply. The session holds no lock meanwhile.
+    pub(crate) async fn confirmed(self) -> Reply {
+        if let Some(mut unconfirmed) = self.unconfirmed
+            && let Err(error) = stepped(&mut unconfirmed.done).await
+        {
+            return Reply::Lost(error.to_string());
+        }
+        self.reply
+    }
+}
+
+async fn stepped(done: &mut oneshot::Receiver<Result<(), FileError>>) -> Result<(), StepError> {
+    Ok(done.await??)
+}
+
 /// Runs the requests of a session, one at a time.
 pub(crate) struct SessionHandle {
     session: Arc<Mutex<Session>>,
@@ -86,9 +127,9 @@ impl SessionHandle {
         if self.pace.virtual_time.is_some() || confirmations.is_recent() {
             return Ok(());
         }
-        let (waiter, done) = oneshot::channel();
+        let (waiter, mut done) = oneshot::channel();
         confirmations.request(&self.threads, waiter);
-        let confirmed = async { Ok::<_, StepError>(done.await??) }.await;
+        let confirmed = stepped(&mut done).await;
         confirmed.map_err(|error| Reply::Ended(error.to_string()))
     }
 
@@ -100,51 +141,70 @@ impl SessionHandle {
 
     /// A caller that drops the future must [close](Self::close) the session.
     pub(crate) async fn run(&mut self, request: Request) -> Reply {
-        let reply = self.run_steps(request).await;
+        self.answer(request).await.confirmed().await
+    }
+
+    /// Like [`Self::run`], but a brief query leaves the wait for its confirmation to the caller.
+    pub(crate) async fn answer(&mut self, request: Request) -> Answer {
+        let answer = self.run_steps(request).await;
         self.barrier = Barrier::New;
         let Some(time) = &self.pace.virtual_time else {
-            return reply;
+            return answer;
         };
         // The request has run in one instant, and its reply comes later.
         sleep(time.reply_delay()).await;
         // The writer may have crashed after the commit.
         match self.database.files.volume.usage() {
-            Err(error) if reply.continues_session() => Reply::Lost(error.to_string()),
-            _ => reply,
+            Err(error) if answer.continues_session() => Reply::Lost(error.to_string()).into(),
+            _ => answer,
         }
     }
 
-    async fn run_steps(&mut self, request: Request) -> Reply {
-        let _slot = match self.client.slot_of(&self.database).await {
+    async fn run_steps(&mut self, request: Request) -> Answer {
+        let slot = match self.client.slot_of(&self.database).await {
             Ok(slot) => slot,
-            Err(error) => return Reply::Ended(error.to_string()),
+            Err(error) => return Reply::Ended(error.to_string()).into(),
         };
         self.session().begin(request);
         let mut can_borrow = self.session().may_be_brief() && (self.may_block)();
         loop {
             let need = self.session().need();
-            let stepped = match need {
-                Need::Thread if std::mem::take(&mut can_borrow) => self.step_on_caller().await,
+            let result = match need {
+                Need::Thread if std::mem::take(&mut can_borrow) => {
+                    let mut done = self.step_on_caller();
+                    if let Some(reply) = self.take_unlocked_reply() {
+                        let unconfirmed = Some(Unconfirmed { done, _slot: slot });
+                        return Answer { reply, unconfirmed };
+                    }
+                    stepped(&mut done).await
+                }
                 Need::Thread => self.step_on_own_thread(Admission::Unchanged).await,
                 Need::Turn => self.step_in_turn().await,
                 // A step ends only after the confirmation that it needs.
-                Need::Confirmation | Need::Nothing => return self.session().take_reply(),
+                Need::Confirmation | Need::Nothing => return self.session().take_reply().into(),
             };
-            match stepped {
+            match result {
                 Ok(()) => {}
                 Err(StepError::NoThread(error)) if !self.session().has_run_statements() => {
-                    return Reply::Ended(error.to_string());
+                    return Reply::Ended(error.to_string()).into();
                 }
-                Err(error) => return Reply::Lost(error.to_string()),
+                Err(error) => return Reply::Lost(error.to_string()).into(),
             }
         }
     }
 
-    async fn step_on_caller(&self) -> Result<(), StepError> {
+    /// Ends a request that needs nothing but a confirmation, unless it is part of a transaction.
+    fn take_unlocked_reply(&self) -> Option<Reply> {
+        let mut session = self.session();
+        let is_unlocked = session.need() == Need::Confirmation && !session.in_transaction();
+        is_unlocked.then(|| session.take_reply())
+    }
+
+    fn step_on_caller(&self) -> oneshot::Receiver<Result<(), FileError>> {
         let (waiter, done) = oneshot::channel();
         // Other writers do not run on this thread.
         drop(self.step(waiter, None).run(Admission::Borrowed));
-        Ok(done.await??)
+        done
     }
 
     async fn step_on_own_thread(&self, admission: Admission) -> Result<(), StepError> {

@@ -14,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use std::{ptr, slice};
 
 use coracle_base::Timestamp;
-use coracle_volume::{FileError, SetAttributes};
+use coracle_volume::FileError;
 use rusqlite::{Connection, OpenFlags, ffi};
 
 use super::VirtualTime;
@@ -91,13 +91,7 @@ impl Contents for File {
     }
 
     fn truncate(&mut self, length: u64) -> Result<(), FileError> {
-        self.flush()?;
-        let changes = SetAttributes {
-            length: Some(length),
-            ..SetAttributes::default()
-        };
-        self.files.volume.set_attributes(self.inode, changes)?;
-        Ok(())
+        File::truncate(self, length)
     }
 
     fn length(&mut self) -> Result<u64, FileError> {

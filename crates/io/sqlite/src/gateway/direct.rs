@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Gateway;
 use super::local::{Local, TRANSACTION_IDLE_TIMEOUT, idle_for};
-use crate::engine::{Database, RECALLED, Reservation};
+use crate::engine::{Answer, Database, RECALLED, Reservation};
 use crate::protocol::{Open, Reply, Request, Target};
 
 /// Has one session after another, as a stream does. Dropping it or its request ends the session.
@@ -90,7 +90,10 @@ impl Direct {
                     Some(ran) => Ok(ran),
                     None => AbortOnDropHandle::new(gateway.runtime.spawn(running)).await,
                 };
-                ran.map_or_else(|error| Reply::Lost(error.to_string()), |ran| ran.reply)
+                match ran {
+                    Ok(Finished { answer, _memory }) => answer.confirmed().await,
+                    Err(error) => Reply::Lost(error.to_string()),
+                }
             }
         }
     }
@@ -115,18 +118,18 @@ impl Direct {
 
 /// A reply, which stays charged until its client has taken it.
 struct Finished {
-    reply: Reply,
+    answer: Answer,
     _memory: Reservation,
 }
 
 async fn run(state: Arc<Mutex<State>>, mut session: Box<Local>, request: Request) -> Finished {
-    let reply = session.handle().run(request).await;
+    let answer = session.handle().answer(request).await;
     let memory = session.handle().session().take_result_memory();
-    if reply.continues_session() {
+    if answer.continues_session() {
         keep(&state, session);
     }
     Finished {
-        reply,
+        answer,
         _memory: memory,
     }
 }

@@ -230,6 +230,22 @@ fn a_confirmation_does_not_acknowledge_a_commit_that_followed_its_start() {
 }
 
 #[test]
+fn a_brief_query_frees_its_session_before_its_reply_is_confirmed() {
+    let database = Replicating::new();
+    let mut session = database.node.open();
+    session.may_block = || true;
+    let answer = RUNTIME.block_on(session.answer(statement("SELECT a FROM t")));
+    assert!(session.session().can_look_new());
+    let mut pending = Pending(Box::pin(answer.confirmed()));
+    assert!(pending.poll().is_none(), "the reply did not wait");
+
+    database.decide(Ok(()));
+    database.decide(Ok(()));
+
+    assert_eq!(text(pending.reply()), "0");
+}
+
+#[test]
 fn no_row_error_or_export_reveals_a_commit_before_it_is_durable() {
     let requests = [
         statement("SELECT a FROM t"),
@@ -240,10 +256,12 @@ fn no_row_error_or_export_reveals_a_commit_before_it_is_durable() {
         Request::Script("SELECT a FROM t; DELETE FROM t".into()),
         Request::Export,
     ];
+    let threads: [fn() -> bool; 2] = [|| false, || true];
     for begin in [None, Some("BEGIN"), Some("BEGIN IMMEDIATE")] {
-        for request in &requests {
+        for (request, may_block) in requests.iter().flat_map(|it| threads.map(|may| (it, may))) {
             let database = Replicating::new();
             let mut session = database.node.open();
+            session.may_block = may_block;
             if let Some(begin) = begin {
                 assert_eq!(text(execute(&mut session, begin, &[])), "");
             }
