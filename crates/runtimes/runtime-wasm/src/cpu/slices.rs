@@ -37,8 +37,9 @@
 //! - A reused instance counts as spinning only after several consecutive full slices. Its queued
 //!   requests then go to another instance.
 //! - A component with files may block its thread, so tokio first moves its other tasks off that
-//!   thread. The same applies to a component that imports a blocking interface of the host or
-//!   queries a database of this node, and to a module from a file call until its next wait.
+//!   thread. The same applies to a component that imports a blocking interface of the host, and
+//!   until their next wait to one that queries a database of this node and to a module that has
+//!   made a file call.
 //!
 //! Under virtual time there are no threads and no ticker, and a slice is a number of instructions.
 //! `virtual_pod.rs` then holds back the guests that are paused or shuffled.
@@ -109,6 +110,8 @@ thread_local! {
     static HAS_FILES: Cell<bool> = const { Cell::new(false) };
     /// Whether nothing else needs this thread while that guest runs.
     static HAS_OWN_THREAD: Cell<bool> = const { Cell::new(false) };
+    /// Whether that guest has asked for such a thread in this slice.
+    static WANTS_THREAD: Cell<bool> = const { Cell::new(false) };
     /// Whether that guest has begun a request in this slice.
     static HAS_NEW_REQUEST: Cell<bool> = const { Cell::new(false) };
     /// Whether that guest runs on its caller's task.
@@ -204,7 +207,30 @@ pub(crate) fn has_own_thread() -> bool {
 
 /// Returns whether a tick will soon end the slice of this thread's guest, whatever the guest does.
 pub(crate) fn is_interruptible() -> bool {
-    is_in_slice() && !HAS_FILES.get()
+    is_in_slice() && !HAS_FILES.get() && !HAS_OWN_THREAD.get()
+}
+
+/// Returns whether this thread's guest must end its slice, to continue where it may block.
+pub(crate) fn awaits_own_thread() -> bool {
+    is_in_slice() && (HAS_FILES.get() || WANTS_THREAD.get()) && !HAS_OWN_THREAD.get()
+}
+
+/// Continues on a thread that is set aside for this guest, unless it has to stay on its caller's
+/// task. Unlike [`has_files`], that lasts only until the guest waits.
+pub(crate) async fn borrow_thread() {
+    // An inline runtime has no other thread.
+    let Some(asked_in) = SINCE.get() else { return };
+    poll_fn(|cx| {
+        WANTS_THREAD.set(true);
+        // wasmtime may poll a host function several times in one slice.
+        if HAS_OWN_THREAD.get() || SINCE.get() != Some(asked_in) {
+            return Poll::Ready(());
+        }
+        keep_on_shared_thread();
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// Marks this thread's guest as having files. Call this before its first file access.
@@ -541,6 +567,8 @@ struct Guest<F> {
     /// The guest was busy when its last slice ended.
     spins: bool,
     has_files: bool,
+    /// Whether it has called [`borrow_thread`], and has not waited since.
+    wants_thread: bool,
     /// Whether its current turn is one for guests with files.
     has_own_thread: bool,
     /// The meter of the call that the guest handles, if any.
@@ -587,6 +615,7 @@ impl<F: Future> Guest<F> {
         SINCE.set(Some(now));
         HAS_FILES.set(self.has_files);
         HAS_OWN_THREAD.set(self.has_own_thread);
+        WANTS_THREAD.set(false);
         HAS_NEW_REQUEST.set(false);
         let waker = self.wakes.begin(task);
         let polled = match account.gate.poll_enter(waker) {
@@ -594,7 +623,8 @@ impl<F: Future> Guest<F> {
             // A paused guest waits as it would for a socket, and holds no thread.
             Poll::Pending => Poll::Pending,
         };
-        self.wakes.end();
+        let is_woken = self.wakes.end();
+        self.wants_thread = WANTS_THREAD.get() && is_woken;
         self.spins = SLICE.get() == Slice::Ended;
         self.has_files = HAS_FILES.get();
         if HAS_NEW_REQUEST.get() {
@@ -642,7 +672,7 @@ impl<F: Future> Guest<F> {
     ) -> Poll<F::Output> {
         let _spins = ticker.spins();
         // A guest with files may open many in a slice.
-        let _is_watched = self.has_files.then(|| ticker.begin_turn());
+        let _is_watched = self.has_own_thread.then(|| ticker.begin_turn());
         let mut since = Instant::now();
         let mut slice = Slice::Begins;
         let mut time = ThreadClock::begin();
@@ -710,6 +740,7 @@ impl<F: Future> Sliced<F> {
             wakes: WakeTracker::default(),
             spins: false,
             has_files: account.may_block,
+            wants_thread: false,
             has_own_thread: false,
             call: None,
             favored_for: Duration::ZERO,
@@ -844,11 +875,10 @@ impl<F: Future> Sliced<F> {
                 self.acquire = None;
                 return Poll::Pending;
             }
-            let (spins, has_files) = self
-                .guest
-                .as_ref()
-                .map_or((false, false), |guest| (guest.spins, guest.has_files));
-            let turn = match (spins, has_files) {
+            let (spins, may_block) = self.guest.as_ref().map_or((false, false), |guest| {
+                (guest.spins, guest.has_files || guest.wants_thread)
+            });
+            let turn = match (spins, may_block) {
                 (false, false) => None,
                 (_, true) => Some(ready!(self.poll_turn(&ticker.with_files, cx))),
                 (true, false) => Some(ready!(self.poll_turn(&ticker.spinning, cx))),
@@ -856,10 +886,10 @@ impl<F: Future> Sliced<F> {
             let Some(mut guest) = self.guest.take() else {
                 return Poll::Pending;
             };
-            guest.has_own_thread = has_files;
+            guest.has_own_thread = may_block;
             if !spins {
                 let mut run = || guest.run_on_shared_thread(ticker, &self.account, cx.waker());
-                let polled = if has_files {
+                let polled = if may_block {
                     block_in_place(run)
                 } else {
                     run()

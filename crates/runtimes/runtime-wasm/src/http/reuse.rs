@@ -588,7 +588,6 @@ impl<F: Future> Tracked<F> {
             self.batching_polls.saturating_sub(1)
         };
         let mut has_worked = false;
-        let could_block = slices::may_block();
         loop {
             let Self { guest, wakes, .. } = &mut *self;
             let polled = guest
@@ -598,8 +597,7 @@ impl<F: Future> Tracked<F> {
             if polled.is_ready() {
                 return polled;
             }
-            // The guest is about to use its first file, and needs a thread that may block.
-            if slices::may_block() && !could_block {
+            if slices::awaits_own_thread() {
                 self.worker.is_quick.store(false, Ordering::Release);
                 cx.waker().wake_by_ref();
                 return Poll::Pending;

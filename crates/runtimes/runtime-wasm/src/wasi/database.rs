@@ -92,7 +92,7 @@ impl Database {
             tokio::time::sleep(pause).await;
         }
         if connection.could_borrow_thread(&sql) {
-            slices::has_files().await;
+            slices::borrow_thread().await;
         }
         if barrier == Barrier::Shared {
             connection.share_barrier();
