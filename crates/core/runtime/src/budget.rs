@@ -22,6 +22,7 @@ mod tests;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
@@ -131,16 +132,37 @@ pub enum TakeError {
 
 /// The supply of one resource. Its clones share it.
 #[derive(Clone, Debug)]
-pub struct Budget(Arc<Mutex<State>>);
+pub struct Budget(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<State>,
+    is_mostly_free: AtomicBool,
+}
+
+impl Shared {
+    /// Runs anything that changes the limit or the amounts.
+    fn update<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let outcome = update(&mut state);
+        self.is_mostly_free
+            .store(state.is_mostly_free(), Ordering::Relaxed);
+        outcome
+    }
+}
 
 impl Budget {
     /// Creates a budget that does not appear in any report. Use [`Budgets::of`] for one that does.
     pub fn new(resource: Resource, limit: u64) -> Self {
-        Self(Arc::new(Mutex::new(State::new(resource, limit))))
+        let state = State::new(resource, limit);
+        Self(Arc::new(Shared {
+            is_mostly_free: state.is_mostly_free().into(),
+            state: Mutex::new(state),
+        }))
     }
 
     pub fn limit(&self) -> u64 {
-        self.0.lock().limit
+        self.0.state.lock().limit
     }
 
     /// Changes the limit. If the new limit is below what is in use, the owners keep what they hold.
@@ -150,7 +172,7 @@ impl Budget {
 
     /// Takes an amount if the owner may have it now.
     pub fn try_take(&self, owner: &Owner, amount: u64) -> Result<Guard, Exhausted> {
-        self.0.lock().try_add(owner.name(), amount)?;
+        self.0.update(|state| state.try_add(owner.name(), amount))?;
         Ok(self.guard(owner, amount))
     }
 
@@ -167,7 +189,9 @@ impl Budget {
     /// An expensive request does not wait forever: later ones overtake it only until their costs
     /// add up to its own.
     pub fn take_by_cost(&self, owner: &Owner, amount: u64, cost: u64) -> Taking {
-        let entered = self.0.lock().enter(owner.name(), amount, cost);
+        let entered = self
+            .0
+            .update(|state| state.enter(owner.name(), amount, cost));
         let place = entered.map(|ticket| Place {
             guard: self.guard(owner, amount),
             ticket,
@@ -229,22 +253,27 @@ impl Budget {
 
     /// Counts an amount that is in use already, even if it exceeds the limit.
     pub fn record(&self, owner: &Owner, amount: u64) -> Guard {
-        self.0.lock().add(owner.name(), amount);
+        self.0.update(|state| state.add(owner.name(), amount));
         self.guard(owner, amount)
     }
 
     /// Returns how much more an owner may take now.
     pub fn available(&self, owner: &Owner) -> u64 {
-        self.0.lock().available(owner.name())
+        self.0.state.lock().available(owner.name())
     }
 
     pub fn held_by(&self, owner: &Owner) -> u64 {
-        self.0.lock().held_by(owner.name())
+        self.0.state.lock().held_by(owner.name())
+    }
+
+    /// Returns whether less than half of the limit is in use. This takes no lock.
+    pub fn is_mostly_free(&self) -> bool {
+        self.0.is_mostly_free.load(Ordering::Relaxed)
     }
 
     /// Returns what all owners hold.
     pub fn used(&self) -> u64 {
-        self.0.lock().used
+        self.0.state.lock().used
     }
 
     fn guard(&self, owner: &Owner, amount: u64) -> Guard {
@@ -257,12 +286,9 @@ impl Budget {
 
     /// Makes a change that may leave room, and serves the requests that fit afterward.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.0.lock();
-        let outcome = change(&mut state);
-        let served = state.serve();
-        // Release the lock first. A waker may run its task at once, and the task would lock the
+        let (outcome, served) = self.0.update(|state| (change(state), state.serve()));
+        // The lock is free by now. A waker may run its task at once, and the task would lock the
         // budget again.
-        drop(state);
         for waker in served {
             waker.wake();
         }
@@ -272,7 +298,7 @@ impl Budget {
 
 impl Ledger for Budget {
     fn report(&self) -> Report {
-        self.0.lock().report()
+        self.0.state.lock().report()
     }
 }
 
@@ -300,14 +326,16 @@ impl Guard {
 
     /// Takes more, if the owner may have it now.
     pub fn try_grow(&mut self, amount: u64) -> Result<(), Exhausted> {
-        self.budget.0.lock().try_add(self.owner.name(), amount)?;
+        let owner = self.owner.name();
+        self.budget.0.update(|state| state.try_add(owner, amount))?;
         self.amount += amount;
         Ok(())
     }
 
     /// Adds an amount that is already in use, even if that exceeds the limit.
     pub fn overdraw(&mut self, amount: u64) {
-        self.budget.0.lock().add(self.owner.name(), amount);
+        let owner = self.owner.name();
+        self.budget.0.update(|state| state.add(owner, amount));
         self.amount += amount;
     }
 
@@ -352,7 +380,7 @@ impl Taking {
         let Some(Ok(Place { guard, ticket })) = &self.place else {
             return false;
         };
-        let mut state = guard.budget.0.lock();
+        let mut state = guard.budget.0.state.lock();
         ticket.is_some_and(|ticket| state.waiter(guard.owner.name(), ticket).is_some())
     }
 
@@ -380,7 +408,12 @@ impl Future for Taking {
         }
         if let Some(Ok(Place { guard, ticket })) = &self.place
             && let Some(ticket) = *ticket
-            && let Some(waiter) = guard.budget.0.lock().waiter(guard.owner.name(), ticket)
+            && let Some(waiter) = guard
+                .budget
+                .0
+                .state
+                .lock()
+                .waiter(guard.owner.name(), ticket)
         {
             waiter.waker.clone_from(context.waker());
             return Poll::Pending;

@@ -185,6 +185,13 @@ impl Slot {
     }
 }
 
+/// A write would take the cache line from the other threads that make calls.
+fn store_if_changed(atomic: &AtomicU64, value: u64) {
+    if atomic.load(Ordering::Relaxed) != value {
+        atomic.store(value, Ordering::Relaxed);
+    }
+}
+
 impl Admission {
     pub(crate) fn new(reuse: InstanceReuse, instance_memory: Option<u64>) -> Arc<Self> {
         Arc::new(Self {
@@ -407,8 +414,10 @@ impl Admission {
     pub(crate) fn record_first_size(&self, bytes: u64) {
         // A component may have no memory at all.
         let bytes = bytes.max(1);
-        self.first_bytes.store(bytes, Ordering::Relaxed);
-        if self.typical_bytes.fetch_max(bytes, Ordering::Relaxed) == 0 {
+        store_if_changed(&self.first_bytes, bytes);
+        if self.typical_bytes.load(Ordering::Relaxed) < bytes
+            && self.typical_bytes.fetch_max(bytes, Ordering::Relaxed) == 0
+        {
             self.pool.reconsider();
         }
     }
@@ -420,7 +429,7 @@ impl Admission {
             // An update that is lost to another thread makes no difference to an average.
             let typical = self.typical_bytes.load(Ordering::Relaxed);
             let typical = typical - typical / AVERAGED_CALLS + bytes.div_ceil(AVERAGED_CALLS);
-            self.typical_bytes.store(typical, Ordering::Relaxed);
+            store_if_changed(&self.typical_bytes, typical);
         }
     }
 

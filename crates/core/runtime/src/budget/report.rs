@@ -8,8 +8,7 @@ use std::sync::{Arc, Weak};
 use coracle_base::OrderBy as _;
 use parking_lot::Mutex;
 
-use super::state::State;
-use super::{Budget, OwnerName, Resource, SpareMemory};
+use super::{Budget, OwnerName, Resource, Shared, SpareMemory};
 
 /// How many namespaces the description of a queue names.
 const NAMED_MAX: usize = 3;
@@ -111,14 +110,14 @@ struct Listed {
 #[derive(Debug)]
 struct Parts {
     resource: Resource,
-    states: Mutex<Vec<Weak<Mutex<State>>>>,
+    states: Mutex<Vec<Weak<Shared>>>,
 }
 
 impl Ledger for Parts {
     fn report(&self) -> Report {
         let states = self.states.lock();
         let live = states.iter().filter_map(Weak::upgrade);
-        let reports: Vec<Report> = live.map(|state| state.lock().report()).collect();
+        let reports: Vec<Report> = live.map(|part| part.state.lock().report()).collect();
         let limit = reports.iter().map(|report| report.limit).sum();
         let waiting = reports.iter().map(|report| report.waiting).sum();
         let holders = reports.into_iter().flat_map(|report| report.holders);

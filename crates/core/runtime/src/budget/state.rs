@@ -56,6 +56,14 @@ struct Precedence {
     ticket: Ticket,
 }
 
+/// Clones the key only if it is new, because all threads of a pod share its reference count.
+fn entry<'a, K: Ord + Clone, V: Default>(map: &'a mut BTreeMap<K, V>, key: &K) -> &'a mut V {
+    if !map.contains_key(key) {
+        map.insert(key.clone(), V::default());
+    }
+    map.get_mut(key).expect("the key is there")
+}
+
 impl State {
     pub(super) fn new(resource: Resource, limit: u64) -> Self {
         Self {
@@ -77,6 +85,10 @@ impl State {
         for_namespace.min(for_owner)
     }
 
+    pub(super) fn is_mostly_free(&self) -> bool {
+        self.used < self.limit / 2
+    }
+
     /// Returns how much more a namespace may take if it holds this amount.
     fn room_beside(&self, held: u64) -> u64 {
         let left = self.limit.saturating_sub(self.used - held);
@@ -88,8 +100,7 @@ impl State {
     }
 
     fn namespace(&mut self, owner: &OwnerName) -> &mut Namespace {
-        let name = Arc::clone(&owner.namespace);
-        self.namespaces.entry(name).or_default()
+        entry(&mut self.namespaces, &owner.namespace)
     }
 
     fn next_in_sequence(&mut self) -> u64 {
@@ -121,7 +132,7 @@ impl State {
             return;
         }
         self.used += amount;
-        *self.held.entry(Arc::clone(owner)).or_default() += amount;
+        *entry(&mut self.held, owner) += amount;
         let turn = self.next_in_sequence();
         let namespace = self.namespace(owner);
         namespace.held += amount;
@@ -130,10 +141,11 @@ impl State {
 
     pub(super) fn remove(&mut self, owner: &Arc<OwnerName>, amount: u64) {
         self.used -= amount;
-        match self.held_by(owner) - amount {
-            0 => self.held.remove(owner),
-            rest => self.held.insert(Arc::clone(owner), rest),
-        };
+        let held = entry(&mut self.held, owner);
+        *held -= amount;
+        if *held == 0 {
+            self.held.remove(owner);
+        }
         self.namespace(owner).held -= amount;
         self.forget_if_idle(owner);
     }

@@ -49,7 +49,8 @@ pub(crate) struct LiveInstance {
     pub(crate) first_bytes: u64,
     /// The bytes of memory that the instance held after its last call.
     pub(crate) held_bytes: u64,
-    /// Whether the namespace could afford to keep the code loaded when the instance was created.
+    /// Whether the namespace could afford to keep the code loaded when the instance was created. It
+    /// is asked only for a pooled instance, because that takes a system call.
     pub(crate) may_stay: bool,
     /// Whether the node or another call needed the instance's memory after its last call.
     pub(crate) is_needed: bool,
@@ -223,6 +224,7 @@ async fn instantiate(
         first_bytes,
         held_bytes: first_bytes,
         may_stay: !is_library
+            || new.admission.reuse != InstanceReuse::Pooled
             || new.shared.inline.is_some()
             || open_files::can_spare(new.container.account.memory.owner()),
         is_needed: false,

@@ -66,7 +66,9 @@ impl Instances {
 
     /// Returns whether the namespace has little left. Its idle instances should then make room.
     pub(crate) fn are_scarce(&self) -> bool {
-        self.node.available(&self.owner) <= self.node.limit() / SCARCE_DIVISOR
+        // Every call asks, and the budget's lock is shared by all of them.
+        !self.node.is_mostly_free()
+            && self.node.available(&self.owner) <= self.node.limit() / SCARCE_DIVISOR
     }
 
     /// Returns whether the namespace has no room for one of these instances.

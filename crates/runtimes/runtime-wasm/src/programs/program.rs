@@ -124,7 +124,10 @@ impl Program {
     /// Returns the code for a new instance, or `None` if a library's code is unloaded. This counts
     /// as a use, and the code stays loaded for as long as the caller holds it.
     pub(crate) fn loaded_code(&self) -> Option<Arc<Code>> {
-        self.is_used.store(true, Ordering::Relaxed);
+        // A write for each call would take the cache line from the other threads.
+        if !self.is_used.load(Ordering::Relaxed) {
+            self.is_used.store(true, Ordering::Relaxed);
+        }
         self.current_code()
     }
 
