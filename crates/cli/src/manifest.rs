@@ -15,7 +15,7 @@ use crate::args::{ComposeOptions, Files};
 use crate::compose::project::{Project, is_compose};
 use crate::connection::{self, Connection, JSON, json_lines};
 use crate::object::Object;
-use crate::terminal::{note, print_line};
+use crate::terminal::{note, print_lines};
 
 /// The objects and images read from the manifests.
 #[derive(Debug, Default)]
@@ -129,7 +129,7 @@ pub(crate) async fn send(
         return Ok(Vec::new());
     }
     let report = request(connection, verb, manifest, options, note_waiting).await?;
-    report.lines().for_each(|line| print_line(&line));
+    print_lines(report.lines());
     if report.code != 200 {
         bail!(report.message);
     }

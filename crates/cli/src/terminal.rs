@@ -42,6 +42,21 @@ pub(crate) fn print_line(line: &str) {
     write(format!("{}\n", printable(line)).as_bytes());
 }
 
+/// Like [`print_line`] for each line, but with few system calls.
+pub(crate) fn print_lines(lines: impl IntoIterator<Item = String>) {
+    const CHUNK_BYTES: usize = 32 << 10;
+    let mut chunk = String::new();
+    for line in lines {
+        chunk.push_str(&printable(&line));
+        chunk.push('\n');
+        if chunk.len() >= CHUNK_BYTES {
+            write(chunk.as_bytes());
+            chunk.clear();
+        }
+    }
+    write(chunk.as_bytes());
+}
+
 /// Escapes what a terminal would act on, except for the colors of [`paint`].
 pub(crate) fn printable(text: &str) -> String {
     let mut colors = Vec::new();
@@ -57,13 +72,9 @@ pub(crate) fn printable(text: &str) -> String {
 
 /// Prints a table to stdout. The first row is the header.
 pub(crate) fn table(rows: &[impl AsRef<[String]>]) {
-    for (index, line) in columns(rows).into_iter().enumerate() {
-        print_line(&if index == 0 {
-            paint(Tone::Strong, &line)
-        } else {
-            line
-        });
-    }
+    let mut lines = columns(rows).into_iter();
+    let header = lines.next().map(|line| paint(Tone::Strong, &line));
+    print_lines(header.into_iter().chain(lines));
 }
 
 /// Formats rows of cells as lines with aligned columns.

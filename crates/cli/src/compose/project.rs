@@ -49,13 +49,11 @@ pub(crate) fn is_compose(path: &Path) -> bool {
         return default_file(path).is_some();
     }
     let bytes = input::read(path, TEXT_BYTES_MAX).unwrap_or_default();
-    let Ok(documents) = yaml::parse_documents(&bytes) else {
+    let Ok(document) = yaml::parse_first_document(&bytes) else {
         let name = path.file_name().unwrap_or_default();
         return name.to_string_lossy().contains("compose");
     };
-    documents
-        .first()
-        .is_some_and(coracle::cli::is_compose_document)
+    coracle::cli::is_compose_document(&document)
 }
 
 fn default_file(directory: &Path) -> Option<PathBuf> {

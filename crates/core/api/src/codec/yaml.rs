@@ -5,6 +5,7 @@
 //! library matches kubectl exactly. Booleans follow YAML 1.1, and a leading zero means octal, so
 //! `defaultMode: 0644` is 420.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use serde::de::IgnoredAny;
@@ -149,7 +150,7 @@ pub fn parse(bytes: &[u8]) -> Result<Value, YamlError> {
         BODY_NODES_MAX,
         Input::Body,
         &mut |document| match only.replace(document.value) {
-            None => Ok(()),
+            None => Ok(ControlFlow::Continue(())),
             Some(_) => Err(YamlError::of(
                 document.source.start,
                 YamlProblem::SeveralDocuments,
@@ -177,17 +178,27 @@ pub fn documents(bytes: &[u8]) -> Result<Vec<Document>, YamlError> {
         Input::Manifest,
         &mut |document| {
             documents.push(document);
-            Ok(())
+            Ok(ControlFlow::Continue(()))
         },
     )?;
     Ok(documents)
+}
+
+/// Returns the first result of [`parse_documents`], or null, without parsing the later documents.
+pub fn parse_first_document(bytes: &[u8]) -> Result<Value, YamlError> {
+    let mut first = Value::Null;
+    read_all(bytes, MANIFEST_NODES_MAX, Input::Manifest, &mut |document| {
+        first = document.value;
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(first)
 }
 
 fn read_all(
     bytes: &[u8],
     nodes: usize,
     input: Input,
-    take: &mut dyn FnMut(Document) -> Result<(), YamlError>,
+    take: &mut dyn FnMut(Document) -> Result<ControlFlow<()>, YamlError>,
 ) -> Result<(), YamlError> {
     // A byte order mark selects UTF-16, which PowerShell's `>` writes.
     let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
@@ -220,7 +231,9 @@ fn read_all(
             check_is_decoded(&document, encoding.name()).map_err(numbered)?;
         }
         if !document.value.is_null() {
-            take(document).map_err(numbered)?;
+            if take(document).map_err(numbered)?.is_break() {
+                break;
+            }
             number += 1;
         }
     }

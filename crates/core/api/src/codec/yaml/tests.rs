@@ -28,6 +28,13 @@ fn a_manifest_has_several_documents_and_empty_ones_do_not_count() {
 }
 
 #[test]
+fn the_first_document_is_read_without_the_later_ones() {
+    let first = parse_first_document(b"# a comment\n---\nkind: A\n---\nkind: [B\n");
+    assert_eq!(first, Ok(json!({"kind": "A"})));
+    assert_eq!(parse_first_document(b"---\n"), Ok(Value::Null));
+}
+
+#[test]
 fn anchors_and_merge_keys_are_resolved() {
     let text = "base: &base\n  a: 1\nmore:\n  <<: *base\n  b: 2\n";
     assert_eq!(
