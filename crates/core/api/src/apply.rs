@@ -236,7 +236,7 @@ pub fn apply_across(
         .then(|| KubectlTakeover::new(schema, spec, config));
     let config = takeover
         .as_ref()
-        .map_or(config, |takeover| &takeover.config);
+        .map_or(config, |takeover| &*takeover.config);
     let exempt = match &takeover {
         Some(takeover) if live.is_some() => takeover.take_over(&base, &mut managed, options),
         _ => FieldSet::new(),
@@ -354,28 +354,16 @@ impl Apply<'_> {
             // effect only after pruning has emptied its field.
             object = merge::merge(self.schema, self.spec, Some(&pruned), self.config);
         }
-        let comparison = compare_owned(
-            self.schema,
-            self.type_id,
-            Some(self.base),
-            &object,
-            options.subresource,
-            options.status_subresource,
-        );
-        let update = options.update_of(options.manager);
-        let other_versions =
-            managed.compare_other_versions([self.base, &object], &update, versions);
-        let changes = Changes {
-            own: comparison,
-            other_versions,
-        };
-        if !force {
-            let conflicts = conflicts(&managed, &changes, exempt);
-            if !conflicts.is_empty() {
-                return Err(conflicts);
+        if !managed.entries.is_empty() {
+            let changes = self.changes(&object, &managed, versions);
+            if !force {
+                let conflicts = conflicts(&managed, &changes, exempt);
+                if !conflicts.is_empty() {
+                    return Err(conflicts);
+                }
             }
+            managed.take(&changes);
         }
-        managed.take(&changes);
         let mine = without_unowned(mine);
         if !mine.is_empty() {
             let now = Some(options.time.truncate_to_secs());
@@ -393,6 +381,23 @@ impl Apply<'_> {
         }
         managed.write(&mut object);
         Ok(object)
+    }
+
+    /// Returns what the apply changes, in each version that another manager uses.
+    fn changes(&self, object: &Value, others: &Managed, versions: &mut dyn Versions) -> Changes {
+        let options = self.options;
+        let update = options.update_of(options.manager);
+        Changes {
+            own: compare_owned(
+                self.schema,
+                self.type_id,
+                Some(self.base),
+                object,
+                options.subresource,
+                options.status_subresource,
+            ),
+            other_versions: others.compare_other_versions([self.base, object], &update, versions),
+        }
     }
 
     fn prune(

@@ -195,6 +195,22 @@ impl Object {
     /// Appends the object's JSON as a client sees it. `kind` and `apiVersion` are included only if
     /// `gvk` is given, because lists omit them.
     pub fn write_json(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) {
+        self.write_start(gvk, out);
+        out.extend_from_slice(br#""metadata":{"resourceVersion":""#);
+        self.revision.write(out);
+        // The comma is always valid, because stored metadata has at least one field.
+        out.extend_from_slice(br#"","#);
+        out.extend_from_slice(&self.body[BODY_START.len()..]);
+    }
+
+    /// Like [`Self::write_json`], but without a `resourceVersion`.
+    pub fn write_unversioned_json(&self, gvk: &Gvk, out: &mut Vec<u8>) {
+        self.write_start(Some(gvk), out);
+        out.extend_from_slice(&self.body[1..]);
+    }
+
+    /// Appends everything that comes before `metadata`.
+    fn write_start(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) {
         out.reserve(self.body.len() + SPLICED_BYTES);
         out.push(b'{');
         if let Some(gvk) = gvk {
@@ -204,11 +220,6 @@ impl Object {
             out.extend_from_slice(gvk.api_version().as_bytes());
             out.extend_from_slice(br#"","#);
         }
-        out.extend_from_slice(br#""metadata":{"resourceVersion":""#);
-        self.revision.write(out);
-        // The comma is always valid, because stored metadata has at least one field.
-        out.extend_from_slice(br#"","#);
-        out.extend_from_slice(&self.body[BODY_START.len()..]);
     }
 
     /// Parses the object into a value with `metadata.resourceVersion`. It also has `kind` and
@@ -365,6 +376,10 @@ mod tests {
             text,
             r#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"resourceVersion":"7","name":"a"},"data":{"k":"v"}}"#
         );
+        let mut unversioned = Vec::new();
+        object.write_unversioned_json(&CONFIG_MAP, &mut unversioned);
+        let expected = text.replace(r#""resourceVersion":"7","#, "");
+        assert_eq!(unversioned, expected.as_bytes());
         assert_eq!(object.metadata_json(), br#"{"name":"a"}"#);
         assert_eq!(
             object.value(Some(&CONFIG_MAP)),

@@ -10,7 +10,7 @@ mod table;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_api::{Gvk, Object, Resource, Response, Revision};
+use coracle_api::{Gvk, Object, Resource, Response, Revision, json};
 use coracle_base::Now;
 use coracle_kind_rules::rules::Rules;
 use serde_json::Value;
@@ -125,6 +125,19 @@ impl Presenter<'_> {
         let mut shown = value.clone();
         self.resource.from_stored(&mut shown);
         self.value(code, &shown)
+    }
+
+    /// Builds the response to the dry run of a creation, whose object has no `resourceVersion`.
+    pub(crate) fn uncreated(&self, object: &Object) -> Response {
+        let gvk = &self.resource.gvk;
+        if self.resource.is_view() {
+            let mut value = object.value(Some(gvk));
+            json::set(&mut value["metadata"], "resourceVersion", Value::Null);
+            return self.unstored(201, &value);
+        }
+        let mut out = Vec::new();
+        object.write_unversioned_json(gvk, &mut out);
+        finish(self.encoding, 201, out)
     }
 
     /// Builds a response with a synthesized value, such as a Scale.

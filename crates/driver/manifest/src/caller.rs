@@ -17,6 +17,7 @@ use coracle_routes::types::{ExplainParameters, StatusParameters};
 use coracle_store::View;
 use coracle_why::{Ports, Verdict, Verdicts, ports_of};
 use http::header::{ACCEPT, WARNING};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
@@ -59,8 +60,15 @@ pub struct Observer {
 /// A successful response.
 pub(crate) struct CallResponse {
     pub(crate) code: u16,
-    pub(crate) value: Value,
+    pub(crate) body: Bytes,
     pub(crate) warnings: Vec<String>,
+}
+
+impl CallResponse {
+    /// Parses the body, or returns the default if it does not fit.
+    pub(crate) fn parse<T: DeserializeOwned + Default>(&self) -> T {
+        serde_json::from_slice(&self.body).unwrap_or_default()
+    }
 }
 
 /// Why a wait ended without a result.
@@ -111,8 +119,8 @@ impl Caller {
         });
         Ok(CallResponse {
             code: response.status().as_u16(),
-            value: serde_json::from_slice(response.body()).unwrap_or_default(),
             warnings: warnings.collect(),
+            body: response.into_body(),
         })
     }
 

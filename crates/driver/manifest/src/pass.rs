@@ -9,7 +9,7 @@ use std::{mem, slice};
 
 use bytes::Bytes;
 use coracle_api::codec::percent;
-use coracle_api::json::{self, text};
+use coracle_api::json;
 use coracle_api::manifest::{ASSUME_NAMESPACE, REPLACE_KUBECTL, REPORT_STAGE, Stage};
 use coracle_api::{ObjectKey, Revision, Status};
 use coracle_apiserver::IndependentWrites;
@@ -17,6 +17,7 @@ use coracle_base::Collect as _;
 use coracle_store::View;
 use futures_util::future::join_all;
 use http::Method;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Entry;
@@ -40,6 +41,23 @@ const BATCH_MAX: usize = 32;
 const WARNINGS_MAX: usize = 200;
 /// How long the controller may take to accept or reject the names of a CRD.
 const NAMES_WAIT: Duration = Duration::from_secs(30);
+
+/// The fields of a response that a pass needs for every object.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Receipt {
+    metadata: ReceiptFields,
+    /// A deletion may return a Status instead of the object.
+    details: ReceiptFields,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ReceiptFields {
+    uid: Option<String>,
+    resource_version: Option<String>,
+    deletion_timestamp: Option<String>,
+}
 
 /// The state shared by the objects of one pass.
 pub(super) struct Pass<'a> {
@@ -280,7 +298,7 @@ impl<'a> Pass<'a> {
             Action::Read => self.read(item, &served).await,
             Action::Delete | Action::Prune { .. } => self.delete(item, &served).await,
         };
-        let response = match response {
+        let mut response = match response {
             Ok(response) => response,
             // A webhook can also reject with a 404, which does not mean that the object is absent.
             Err(status)
@@ -292,24 +310,23 @@ impl<'a> Pass<'a> {
             Err(status) if served.stored.is_none() => return Err(Refusal::of_aggregated(status)),
             Err(status) => return Err(status.into()),
         };
-        item.server_warnings = response.warnings;
+        let Receipt { metadata, details } = response.parse();
+        item.server_warnings = mem::take(&mut response.warnings);
 
-        let metadata = &response.value["metadata"];
         // An unchanged object keeps its old revision.
-        let revision = Revision::parse(text(metadata, "resourceVersion"))
+        let revision = Revision::parse(&metadata.resource_version.unwrap_or_default())
             .map_or(earlier, |own| own.max(earlier));
-        // A deletion may return a Status instead of the object.
-        let uid = metadata["uid"]
-            .as_str()
-            .unwrap_or_else(|| text(&response.value["details"], "uid"))
-            .to_owned();
+        let uid = metadata.uid.or(details.uid).unwrap_or_default();
         let key = served.key(item.applied.namespace.as_deref(), &entry.name);
         item.written = key.map(|key| Written { key, revision, uid });
         if item.action != Action::Apply {
             return Ok(());
         }
+        if metadata.deletion_timestamp.is_some() {
+            item.warn("the object is being deleted; apply it again when it is gone");
+        }
         if self.keeps_objects {
-            item.applied.object = response.value;
+            item.applied.object = response.parse();
         }
         if entry.defines.is_some() && !self.is_check {
             self.until_established(&entry.name, revision).await?;
@@ -463,17 +480,16 @@ impl<'a> Pass<'a> {
             (Err(status), None) => return Err(reworded(status)),
         };
 
-        if let Some(before) = &before {
-            item.released = released(entry, before, &response.value);
-        }
-        item.applied.outcome = match before.map(content) {
-            _ if response.code == 201 => ApplyOutcome::Created,
-            Some(before) if before == content(response.value.clone()) => ApplyOutcome::Unchanged,
+        let is_unchanged = before.is_some_and(|before| {
+            let after = response.parse();
+            item.released = released(entry, &before, &after);
+            content(before) == content(after)
+        });
+        item.applied.outcome = match response.code {
+            201 => ApplyOutcome::Created,
+            _ if is_unchanged => ApplyOutcome::Unchanged,
             _ => ApplyOutcome::Configured,
         };
-        if !response.value["metadata"]["deletionTimestamp"].is_null() {
-            item.warn("the object is being deleted; apply it again when it is gone");
-        }
         Ok(response)
     }
 
@@ -483,11 +499,15 @@ impl<'a> Pass<'a> {
         entry: &Entry,
         found: &Result<Option<Value>, Status>,
     ) -> Result<Bytes, Status> {
+        // In an exported object, a precondition guards against lost updates. A new object has
+        // nothing to lose.
+        let drops_precondition = entry.has_precondition && matches!(found, Ok(None));
+        if !drops_precondition && self.set.is_none() {
+            return Ok(entry.json.clone());
+        }
         let mut object = entry.value()?;
         let metadata = &mut object["metadata"];
-        // In an exported object, these fields guard against lost updates. A new object has nothing
-        // to lose, so drop them.
-        if matches!(found, Ok(None)) {
+        if drops_precondition {
             json::set(metadata, "uid", Value::Null);
             json::set(metadata, "resourceVersion", Value::Null);
         }

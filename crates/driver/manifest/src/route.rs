@@ -4,6 +4,7 @@
 use axum::body::Body;
 use coracle_api::{Response, Status};
 use futures_util::{StreamExt as _, future, stream};
+use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::Manifest;
@@ -89,8 +90,12 @@ pub async fn stream(
         Some(Update::Report(report)) => return Err(*report),
         first => stream::iter(first),
     };
-    let line = |update| Ok::<_, !>(format!("{}\n", serde_json::json!(update)));
+    let line = |update| Ok::<_, !>(to_json(&update) + "\n");
     Ok(Body::from_stream(first.chain(updates).map(line)))
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("a report has only strings as keys")
 }
 
 fn bad_request(message: String) -> Report {
@@ -101,7 +106,7 @@ fn bad_request(message: String) -> Report {
 pub fn respond(report: &Report, accept: Option<&str>) -> Response {
     if accept.is_some_and(|accept| accept.contains("application/json") || accept.contains(UPDATES))
     {
-        return Response::json(report.code, serde_json::json!(report).to_string());
+        return Response::json(report.code, to_json(report));
     }
     let error = (report.code != 200).then(|| format!("error: {}", report.message));
     Response::text(

@@ -4,6 +4,8 @@
 //! This module only prepares the managed fields. The ordinary apply does the rest, so fields that
 //! other programs own stay protected.
 
+use std::borrow::Cow;
+
 use serde_json::{Map, Value};
 
 use super::ApplyOptions;
@@ -24,16 +26,17 @@ pub(super) struct KubectlTakeover<'a> {
     sent: &'a Value,
     /// The configuration without nulls, which request a removal, and without the last-applied
     /// annotation that an exported object carries.
-    pub(super) config: Value,
+    pub(super) config: Cow<'a, Value>,
 }
 
 impl<'a> KubectlTakeover<'a> {
     pub(super) fn new(schema: &'a Schema, spec: Spec<'a>, sent: &'a Value) -> Self {
-        let mut config = sent.clone();
-        remove_nulls(&mut config);
-        if let Some(annotations) = config
-            .pointer_mut("/metadata/annotations")
-            .and_then(Value::as_object_mut)
+        let mut config = Cow::Borrowed(sent);
+        if has_nulls(sent) {
+            remove_nulls(config.to_mut());
+        }
+        if !config["metadata"]["annotations"][LAST_APPLIED_ANNOTATION].is_null()
+            && let Some(annotations) = config.to_mut()["metadata"]["annotations"].as_object_mut()
         {
             annotations.remove(LAST_APPLIED_ANNOTATION);
         }
@@ -122,6 +125,9 @@ impl<'a> KubectlTakeover<'a> {
     /// Updates kubectl's annotation where the object has one, so that a later `kubectl apply`
     /// removes the right fields.
     pub(super) fn refresh_annotation(&self, object: &mut Value) {
+        if last_applied::annotation(object).is_none() {
+            return;
+        }
         let mut recorded = self.sent.clone();
         let Some(metadata) = json::object_mut(&mut recorded, "metadata") else {
             return;
@@ -140,6 +146,14 @@ fn is_kubectl(manager: &str) -> bool {
     manager
         .strip_prefix(KUBECTL)
         .is_some_and(|rest| rest.is_empty() || rest == ".exe" || rest.starts_with('-'))
+}
+
+fn has_nulls(value: &Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.values().any(has_nulls),
+        Value::Array(items) => items.iter().any(has_nulls),
+        other => other.is_null(),
+    }
 }
 
 fn remove_nulls(value: &mut Value) {

@@ -17,7 +17,7 @@ pub(super) const KUBECTL: &str = "kubectl";
 /// The limit on the total size of an object's annotations, in bytes.
 const ANNOTATIONS_SIZE_MAX: usize = 256 * 1024;
 
-fn annotation(object: &Value) -> Option<&str> {
+pub(super) fn annotation(object: &Value) -> Option<&str> {
     object
         .get("metadata")?
         .get("annotations")?

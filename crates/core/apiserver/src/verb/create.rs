@@ -165,9 +165,8 @@ pub(crate) fn propose(
         ..put(strategy, &key, value)?
     };
     if options.dry_run {
-        let mut value = dry_run_result(context, &key, &transaction)?;
-        metadata_of(&mut value).remove("resourceVersion");
-        return Ok(Step::Respond(context.presenter().unstored(201, &value)));
+        let object = dry_run_result(context, &key, &transaction)?;
+        return Ok(Step::Respond(context.presenter().uncreated(&object)));
     }
     let finish = Finish::Written {
         code: 201,
@@ -224,16 +223,14 @@ pub(crate) fn dry_run_result(
     context: &Context<'_>,
     key: &ObjectKey,
     transaction: &Transaction,
-) -> Result<Value, Status> {
+) -> Result<Arc<Object>, Status> {
     store_quota::admit(context, key, transaction)?;
     let applied = context
         .view
         .try_apply(transaction)
         .map_err(|refused| error::refused(context.resource, key, refused))?;
     let object = applied.objects.into_iter().next().flatten();
-    object
-        .map(|object| value_of(context, &object))
-        .ok_or_else(|| Status::internal("the write left no object"))
+    object.ok_or_else(|| Status::internal("the write left no object"))
 }
 
 /// Whether an object specifies a `resourceVersion`. `0` counts as unspecified.

@@ -136,7 +136,8 @@ pub(crate) fn propose_from(
         ..put(strategy, &key, value)?
     };
     if options.dry_run {
-        let mut value = create::dry_run_result(context, &key, &transaction)?;
+        let object = create::dry_run_result(context, &key, &transaction)?;
+        let mut value = value_of(context, &object);
         metadata_of(&mut value).insert("resourceVersion".into(), old.revision().to_string().into());
         return Ok(Step::Respond(shown(context, &value, shape)));
     }

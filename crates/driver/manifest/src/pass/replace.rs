@@ -94,7 +94,7 @@ impl Pass<'_> {
             .send(Method::DELETE, &path, &deletion, options)
             .await?;
         if self.is_check {
-            response.value = item.entry.value()?;
+            response.body = item.entry.json.clone();
         } else {
             self.until_gone(&key, uid).await?;
             let body = self.configuration(item.entry, &Ok(None))?;
