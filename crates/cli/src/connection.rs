@@ -1,6 +1,7 @@
 //! A connection to a running cluster, either in-process or over HTTPS with credentials from the
 //! kubeconfig or the data directory.
 
+mod list;
 pub(crate) mod local;
 mod restores;
 #[cfg(test)]

@@ -99,6 +99,8 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     let mut threads = match args.command {
         #[cfg(target_os = "linux")]
         command::Command::HostNetworkHelper => tokio::runtime::Builder::new_current_thread(),
+        // It reads one response at a time, and each further thread would have a heap of its own.
+        command::Command::List(_) => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
     let runtime = match threads.enable_all().build() {

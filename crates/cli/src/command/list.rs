@@ -1,6 +1,6 @@
 //! `coracle list`: prints one line per workload, healthy or not.
 //!
-//! It reads the objects a page at a time, and keeps only what the lines need.
+//! It reads one object at a time, and keeps only what the lines need.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,6 @@ use coracle_routes::types::StatusParameters;
 use coracle_why::{ObjectVerdict, Verdict};
 use serde::Deserialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use crate::args::{ClusterSelector, NamespaceOption};
 use crate::connection::{self, Connection};
@@ -105,13 +104,13 @@ pub(crate) async fn run(list: List) -> Result<()> {
     for service in &services.all {
         add_cause("service", service);
     }
-    let add_ingress = |ingress: WithMetadata<Identity>| {
+    let add_ingress = |ingress: WithMetadata<Identity>, _: &[u8]| {
         add_cause("ingress", &ingress.metadata);
         Ok(())
     };
     let ingresses = collection("Ingress", namespace)?;
     // The list is of use to somebody who may not read Ingresses.
-    let _ = connection.list(&ingresses, add_ingress).await;
+    let _ = connection.for_each(&ingresses, add_ingress).await;
     if rows.len() > 1 {
         table(&rows);
     } else if list.all_namespaces {
@@ -161,15 +160,16 @@ async fn for_each_workload(
         kind: String,
     }
 
-    let take = |text: Box<RawValue>| {
-        let item: WithMetadata<Owners> = serde_json::from_str(text.get())?;
+    let take = |item: WithMetadata<Owners>, text: &[u8]| {
         let mut owners = item.metadata.owners.iter();
         if !owners.any(|owner| KINDS.contains(&owner.kind.as_str())) {
-            visit(&serde_json::from_str(text.get())?);
+            visit(&serde_json::from_slice(text)?);
         }
         Ok(())
     };
-    connection.list(&collection(kind, namespace)?, take).await
+    connection
+        .for_each(&collection(kind, namespace)?, take)
+        .await
 }
 
 /// What the list needs to know about the Services.
@@ -192,9 +192,9 @@ struct Exposed {
 impl Services {
     async fn read(connection: &Connection, namespace: &str) -> Result<Self> {
         let mut services = Self::default();
-        let take = |text: Box<RawValue>| services.add(&serde_json::from_str(text.get())?);
+        let take = |object: Value, _: &[u8]| services.add(&object);
         let collection = collection("Service", namespace)?;
-        connection.list(&collection, take).await?;
+        connection.for_each(&collection, take).await?;
         Ok(services)
     }
 
