@@ -16,9 +16,11 @@ use coracle_routes::table::{Explain, ListVerdicts};
 use coracle_routes::types::{ExplainParameters, StatusParameters};
 use coracle_store::View;
 use coracle_why::{Ports, Verdict, Verdicts, ports_of};
+use futures_util::future::{join, join_all};
 use http::header::{ACCEPT, WARNING};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
@@ -57,6 +59,59 @@ pub struct Observer {
     pub listeners: watch::Receiver<Listeners>,
 }
 
+/// Marks the requests that are in flight together. Each submits its write only once all of them have
+/// started, because the log would otherwise sync after nearly every one.
+#[derive(Clone, Debug, Default)]
+pub struct Batch(Arc<SetOnce<()>>);
+
+impl Batch {
+    /// Waits until every request of the batch has run as far as it can without waiting.
+    pub async fn until_started(&self) {
+        self.0.wait().await;
+    }
+
+    /// Runs the requests, and returns their results in order.
+    pub(crate) async fn run<F: Future>(&self, requests: Vec<F>) -> Vec<F::Output> {
+        // `join` polls its first future first.
+        let mark_started = async { self.0.set(()) };
+        join(join_all(requests), mark_started).await.0
+    }
+}
+
+/// Sends a user's requests about objects.
+pub(crate) struct Sender(Client<Status>);
+
+impl Sender {
+    /// Sends a request. `path` must not be percent-encoded. The body of a PATCH is sent as a
+    /// server-side apply, and any other body as JSON.
+    pub(crate) async fn send(
+        &self,
+        method: http::Method,
+        path: &str,
+        query: &str,
+        body: Bytes,
+    ) -> Result<CallResponse, Status> {
+        let media = match method {
+            http::Method::PATCH => "application/apply-patch+yaml",
+            _ => JSON,
+        };
+        let request = request(method, &target(path, query), media, body)?;
+        let response = self.0.submit(request).await?;
+        // A warning header has the form `299 - "text"`, and the quoted part parses as a JSON
+        // string.
+        let warnings = response.headers().get_all(WARNING).iter().map(|warning| {
+            let text = String::from_utf8_lossy(warning.as_bytes());
+            serde_json::from_str(text.trim_start_matches("299 - "))
+                .unwrap_or_else(|_| text.into_owned())
+        });
+        Ok(CallResponse {
+            code: response.status().as_u16(),
+            warnings: warnings.collect(),
+            body: response.into_body(),
+        })
+    }
+}
+
 /// A successful response.
 pub(crate) struct CallResponse {
     pub(crate) code: u16,
@@ -81,22 +136,37 @@ pub enum Interrupted {
 impl Caller {
     /// Returns a client whose requests come from the user.
     pub fn client(&self) -> Client<Status> {
-        let extensions = self.extensions.clone();
-        let headers = self.headers.clone();
+        self.client_with(self.extensions.clone())
+    }
+
+    fn client_with(&self, extensions: http::Extensions) -> Client<Status> {
+        // The transport is cloned for each request.
+        let extensions = Arc::new(extensions);
+        let headers = Arc::new(self.headers.clone());
         let transport = self
             .router
             .clone()
             .map_request(move |mut request: http::Request<Body>| {
                 request.extensions_mut().clone_from(&extensions);
-                request.headers_mut().extend(headers.clone());
+                request
+                    .headers_mut()
+                    .extend(http::HeaderMap::clone(&headers));
                 request
             })
             .map_err(|never| match never {});
         Client::new(transport, RESPONSE_BYTES_MAX)
     }
 
-    /// Sends a request. `path` must not be percent-encoded. The body of a PATCH is sent as a
-    /// server-side apply, and any other body as JSON.
+    /// Returns a sender for the requests of `batch`, or for single ones.
+    pub(crate) fn sender(&self, batch: Option<Batch>) -> Sender {
+        let mut extensions = self.extensions.clone();
+        if let Some(batch) = batch {
+            extensions.insert(batch);
+        }
+        Sender(self.client_with(extensions))
+    }
+
+    /// Sends a single request. See [`Sender::send`].
     pub(crate) async fn send(
         &self,
         method: http::Method,
@@ -104,24 +174,7 @@ impl Caller {
         query: &str,
         body: Bytes,
     ) -> Result<CallResponse, Status> {
-        let media = match method {
-            http::Method::PATCH => "application/apply-patch+yaml",
-            _ => JSON,
-        };
-        let request = request(method, &target(path, query), media, body)?;
-        let response = self.client().submit(request).await?;
-        // A warning header has the form `299 - "text"`, and the quoted part parses as a JSON
-        // string.
-        let warnings = response.headers().get_all(WARNING).iter().map(|warning| {
-            let text = String::from_utf8_lossy(warning.as_bytes());
-            serde_json::from_str(text.trim_start_matches("299 - "))
-                .unwrap_or_else(|_| text.into_owned())
-        });
-        Ok(CallResponse {
-            code: response.status().as_u16(),
-            warnings: warnings.collect(),
-            body: response.into_body(),
-        })
+        self.sender(None).send(method, path, query, body).await
     }
 
     /// Fetches the object or document at a path. Returns `None` on a 404.
@@ -254,5 +307,25 @@ impl Observer {
         tokio::time::timeout(timeout, found)
             .await
             .unwrap_or(Err(Interrupted::Timeout))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_requests_of_a_batch_continue_in_order_after_all_have_started() {
+        let batch = Batch::default();
+        let steps = RefCell::new(Vec::new());
+        let request = async |number: usize| {
+            steps.borrow_mut().push(number);
+            batch.until_started().await;
+            steps.borrow_mut().push(number);
+        };
+        batch.run((0..32).map(request).collect()).await;
+        assert!(steps.take().into_iter().eq((0..32).chain(0..32)));
     }
 }

@@ -3,6 +3,7 @@
 //! Consecutive objects whose order cannot matter are sent together, as a batch. Their results are
 //! always recorded in the order of the items.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use std::{mem, slice};
@@ -15,14 +16,13 @@ use coracle_api::{ObjectKey, Revision, Status};
 use coracle_apiserver::IndependentWrites;
 use coracle_base::Collect as _;
 use coracle_store::View;
-use futures_util::future::join_all;
 use http::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Entry;
 use super::apply_set::ApplySet;
-use super::caller::{CallResponse, Caller, Interrupted};
+use super::caller::{Batch, CallResponse, Caller, Interrupted, Sender};
 use super::changes::{Changes, released};
 use super::item::{Action, Identity, Item, Written};
 use super::options::{ApplyOptions, DEFAULT_MANAGER};
@@ -41,6 +41,7 @@ const BATCH_MAX: usize = 32;
 const WARNINGS_MAX: usize = 200;
 /// How long the controller may take to accept or reject the names of a CRD.
 const NAMES_WAIT: Duration = Duration::from_secs(30);
+const DRY_RUN: &str = "&dryRun=All";
 
 /// The fields of a response that a pass needs for every object.
 #[derive(Default, Deserialize)]
@@ -68,6 +69,8 @@ pub(super) struct Pass<'a> {
     /// Whether to fill [`Applied::object`](super::report::Applied::object).
     keeps_objects: bool,
     is_check: bool,
+    /// The query parameters common to all applies of this pass.
+    apply_query: String,
     /// Whether a request has succeeded, so that the member's view has every write from before the
     /// pass.
     is_view_current: bool,
@@ -89,6 +92,7 @@ impl<'a> Pass<'a> {
             set,
             keeps_objects: false,
             is_check: false,
+            apply_query: apply_query(options),
             is_view_current: false,
             changes: Changes::default(),
             discovery: Discovery::default(),
@@ -108,6 +112,7 @@ impl<'a> Pass<'a> {
     /// Sends every item as a dry run, and returns what the writes would change.
     pub(super) async fn check(mut self, items: &mut [Item<'_>]) -> Changes {
         self.is_check = true;
+        self.apply_query.push_str(DRY_RUN);
         let possible = Changes::at_most(items);
         let mut permanent_failures = 0;
         let mut checked = 0;
@@ -153,6 +158,9 @@ impl<'a> Pass<'a> {
                 return;
             };
             next += count;
+        }
+        if !items.iter().any(Item::is_refused) {
+            return;
         }
         let superseded = superseded(items, self.options);
         for _ in 1..ROUNDS_MAX {
@@ -238,11 +246,13 @@ impl<'a> Pass<'a> {
                 break;
             }
         }
+        let batch = Batch::default();
+        let sender = self.caller.sender((count > 1).then(|| batch.clone()));
         let mut sending = Vec::with_capacity(count);
         for (item, served) in prepared {
-            sending.push(self.send(item, served));
+            sending.push(self.send(&sender, item, served));
         }
-        let mut results = join_all(sending).await;
+        let mut results = batch.run(sending).await;
         results.extend(last);
         results
     }
@@ -290,11 +300,16 @@ impl<'a> Pass<'a> {
         Ok(Some(served))
     }
 
-    async fn send(&self, item: &mut Item<'_>, served: Served) -> Result<(), Refusal> {
+    async fn send(
+        &self,
+        sender: &Sender,
+        item: &mut Item<'_>,
+        served: Served,
+    ) -> Result<(), Refusal> {
         let entry = item.entry;
         let earlier = self.caller.view().revision();
         let response = match item.action {
-            Action::Apply => self.apply(item, &served).await,
+            Action::Apply => self.apply(sender, item, &served).await,
             Action::Read => self.read(item, &served).await,
             Action::Delete | Action::Prune { .. } => self.delete(item, &served).await,
         };
@@ -375,9 +390,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Returns the query parameters common to all writes of this pass.
-    fn query(&self) -> String {
-        let dry_run = if self.is_check { "&dryRun=All" } else { "" };
+    /// Returns the query parameters of a deletion.
+    fn deletion_query(&self) -> String {
+        let dry_run = if self.is_check { DRY_RUN } else { "" };
         format!("{REPORT_STAGE}=true{dry_run}")
     }
 
@@ -413,7 +428,7 @@ impl<'a> Pass<'a> {
             .send(
                 Method::DELETE,
                 &path,
-                &self.query(),
+                &self.deletion_query(),
                 options.to_string().into(),
             )
             .await
@@ -428,7 +443,12 @@ impl<'a> Pass<'a> {
             && key.is_some_and(|key| self.caller.view().object(&key).is_none())
     }
 
-    async fn apply(&self, item: &mut Item<'_>, served: &Served) -> Result<CallResponse, Status> {
+    async fn apply(
+        &self,
+        sender: &Sender,
+        item: &mut Item<'_>,
+        served: &Served,
+    ) -> Result<CallResponse, Status> {
         let entry = item.entry;
         let namespace = item.applied.namespace.clone();
         let path = served.path(namespace.as_deref(), &entry.name);
@@ -442,28 +462,13 @@ impl<'a> Pass<'a> {
         let before = found.ok().flatten();
         item.existed = before.is_some();
 
-        let manager = self
-            .options
-            .field_manager
-            .as_deref()
-            .unwrap_or(DEFAULT_MANAGER);
-        let mut query = vec![
-            format!("fieldManager={}", percent::encode(manager, "-._")),
-            format!("force={}", self.options.forces()),
-            "fieldValidation=Strict".to_owned(),
-            self.query(),
-        ];
-        // A custom manager is one owner among several, and kubectl may be another.
-        if manager == DEFAULT_MANAGER {
-            query.push(format!("{REPLACE_KUBECTL}=true"));
-        }
+        let mut query = Cow::Borrowed(self.apply_query.as_str());
         if self.is_check
             && namespace.is_some_and(|namespace| self.changes.creates_namespace(&namespace))
         {
-            query.push(format!("{ASSUME_NAMESPACE}=true"));
+            query = format!("{query}&{ASSUME_NAMESPACE}=true").into();
         }
-        let query = query.join("&");
-        let sent = self.caller.send(Method::PATCH, &path, &query, body).await;
+        let sent = sender.send(Method::PATCH, &path, &query, body).await;
         let reworded = |status: Status| {
             let registry = self.caller.view().registry();
             name_invalid_value(entry, &registry, &status).unwrap_or(status)
@@ -542,6 +547,21 @@ impl<'a> Pass<'a> {
         }
         .into())
     }
+}
+
+fn apply_query(options: &ApplyOptions) -> String {
+    let manager = options.field_manager.as_deref().unwrap_or(DEFAULT_MANAGER);
+    let mut query = vec![
+        format!("fieldManager={}", percent::encode(manager, "-._")),
+        format!("force={}", options.forces()),
+        "fieldValidation=Strict".to_owned(),
+        format!("{REPORT_STAGE}=true"),
+    ];
+    // A custom manager is one owner among several, and kubectl may be another.
+    if manager == DEFAULT_MANAGER {
+        query.push(format!("{REPLACE_KUBECTL}=true"));
+    }
+    query.join("&")
 }
 
 /// Returns, for each item, whether a later item is the same object. Retrying such an item would

@@ -22,8 +22,9 @@ use coracle_engine::credentials::KeyHolder;
 use coracle_engine::update::{Guarded, Update};
 use coracle_engine::worker::{Call, is_own_pod};
 use coracle_engine::{
-    Published, QuorumLoss, Readiness, Reply, RequestHandler, Requester, Step, Waited,
+    Published, QuorumLoss, Readiness, Reply, RequestHandler, Requester, Step, Wait, Waited,
 };
+use coracle_manifest::caller::Batch;
 use coracle_member_handle::replica::{Replica, no_calls};
 use coracle_network::DataPlane;
 use coracle_network::traffic::ServiceTraffic;
@@ -262,7 +263,7 @@ impl ApiServer {
     /// Runs a request until it completes or turns into a stream. `turn` is the concurrency slot
     /// held by a client that connected over a socket.
     pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Reply {
-        self.answer_from(self, request, Requester::Unconditional, turn, None)
+        self.answer_from(self, request, Requester::Unconditional, turn, None, None)
             .await
     }
 
@@ -273,8 +274,9 @@ impl ApiServer {
         credential: Option<&Credential>,
         request: Request,
         turn: Option<&mut Turn>,
+        batch: Option<&Batch>,
     ) -> impl Future<Output = Reply> {
-        self.answer_from(self, request, requester(credential), turn, None)
+        self.answer_from(self, request, requester(credential), turn, None, batch)
     }
 
     /// Like [`Self::answer`], but uses the views of `member`.
@@ -285,6 +287,7 @@ impl ApiServer {
         requester: Requester,
         mut turn: Option<&mut Turn>,
         faults: Option<&WebhookFaults>,
+        batch: Option<&Batch>,
     ) -> Reply {
         let replica = &*self.replica;
         let (mut handler, mut step) = RequestHandler::start(
@@ -296,6 +299,9 @@ impl ApiServer {
             requester,
             self.fork_rng(),
         );
+        if let (Some(batch), Step::Wait(Wait::Submit { .. })) = (batch, &step) {
+            batch.until_started().await;
+        }
         loop {
             let waited = match step {
                 Step::Done(answer) => return answer,
@@ -360,7 +366,7 @@ impl ApiServer {
         request: Request,
     ) -> BoxFuture<'a, Response> {
         Box::pin(async move {
-            self.answer_client(credential, request, None)
+            self.answer_client(credential, request, None, None)
                 .await
                 .into_response()
         })
@@ -374,7 +380,7 @@ impl ApiServer {
         }
         let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
         match (
-            self.answer_from(self, request, Requester::Leader { term }, None, None)
+            self.answer_from(self, request, Requester::Leader { term }, None, None, None)
                 .await,
             read,
         ) {
@@ -453,7 +459,7 @@ impl MemberApi for ApiServer {
             return self.respond(request);
         }
         Box::pin(async move {
-            self.answer_from(self, request, Requester::NodeOf(member), None, None)
+            self.answer_from(self, request, Requester::NodeOf(member), None, None, None)
                 .await
                 .into_response()
         })

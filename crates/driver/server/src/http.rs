@@ -228,7 +228,10 @@ fn labels(registry: &Registry, parts: &Parts) -> RequestLabels {
         };
     };
     let mut request = Request::new(method, parts.uri.path(), UserInfo::default());
-    request.query = query(parts.uri.query().unwrap_or_default());
+    // The query only tells a watch from a list.
+    if matches!(method, Method::Get | Method::Head) {
+        request.query = query(parts.uri.query().unwrap_or_default());
+    }
     request.content_type = header(&parts.headers, "content-type");
     RequestLabels::of(registry, &request)
 }
@@ -488,7 +491,7 @@ async fn answer(
         None => Some(
             server
                 .api
-                .answer_client(credential, request, turn.as_mut())
+                .answer_client(credential, request, turn.as_mut(), parts.extensions.get())
                 .await,
         ),
     };
@@ -648,7 +651,13 @@ fn decode_path(path: &str) -> Result<String, Status> {
 
 /// Parses a query string into pairs. Like Go's parser, it skips pairs that cannot be decoded.
 pub fn query(text: &str) -> Vec<(String, String)> {
-    let decode = |text: &str| percent::decode_text(&text.replace('+', " "));
+    let decode = |text: &str| {
+        if text.bytes().any(|byte| matches!(byte, b'+' | b'%')) {
+            percent::decode_text(&text.replace('+', " "))
+        } else {
+            Some(text.to_owned())
+        }
+    };
     text.split('&')
         .filter(|pair| !pair.is_empty())
         .filter_map(|pair| {

@@ -14,6 +14,9 @@ pub struct InvalidEscape(String);
 ///
 /// Returns the first invalid escape.
 pub fn decode(text: &str) -> Result<Vec<u8>, InvalidEscape> {
+    if !text.contains('%') {
+        return Ok(text.into());
+    }
     // `percent_decode_str` passes invalid escapes through, so check for them first.
     let mut escapes = text
         .split('%')
@@ -34,7 +37,7 @@ pub fn decode_text(text: &str) -> Option<String> {
 
 /// Escapes every byte except ASCII letters, digits and the ASCII characters of `plain`.
 pub fn encode(bytes: impl AsRef<[u8]>, plain: &str) -> String {
-    let mut text = String::new();
+    let mut text = String::with_capacity(bytes.as_ref().len());
     for &byte in bytes.as_ref() {
         if byte.is_ascii_alphanumeric() || plain.as_bytes().contains(&byte) {
             text.push(byte.into());

@@ -187,10 +187,15 @@ pub fn documents(bytes: &[u8]) -> Result<Vec<Document>, YamlError> {
 /// Returns the first result of [`parse_documents`], or null, without parsing the later documents.
 pub fn parse_first_document(bytes: &[u8]) -> Result<Value, YamlError> {
     let mut first = Value::Null;
-    read_all(bytes, MANIFEST_NODES_MAX, Input::Manifest, &mut |document| {
-        first = document.value;
-        Ok(ControlFlow::Break(()))
-    })?;
+    read_all(
+        bytes,
+        MANIFEST_NODES_MAX,
+        Input::Manifest,
+        &mut |document| {
+            first = document.value;
+            Ok(ControlFlow::Break(()))
+        },
+    )?;
     Ok(first)
 }
 

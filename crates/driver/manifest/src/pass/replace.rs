@@ -88,7 +88,7 @@ impl Pass<'_> {
             options["dryRun"] = json!(["All"]);
         }
         let options = options.to_string().into();
-        let deletion = self.query();
+        let deletion = self.deletion_query();
         let mut response = self
             .caller
             .send(Method::DELETE, &path, &deletion, options)

@@ -233,13 +233,20 @@ impl Interception {
                 let member = &*server.api;
                 let behind = StaleMember { member, view };
                 member
-                    .answer_from(&behind, request, Requester::Unconditional, turn, None)
+                    .answer_from(&behind, request, Requester::Unconditional, turn, None, None)
                     .await
             }
             _ => {
                 let api = &*server.api;
-                api.answer_from(api, request, requester(credential), turn, Some(&webhooks))
-                    .await
+                api.answer_from(
+                    api,
+                    request,
+                    requester(credential),
+                    turn,
+                    Some(&webhooks),
+                    None,
+                )
+                .await
             }
         };
         let mut outcome = Outcome {
