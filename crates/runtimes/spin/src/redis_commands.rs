@@ -1,6 +1,8 @@
 //! Spin's Redis interfaces. The node speaks the protocol, over a connection that it opens with the
 //! calling component's permissions.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +11,13 @@ use coracle_runtime::ByteStream;
 use coracle_runtime_wasm::{
     ConnectError, Connector, ContainerMemory, Endpoint, Getter, Guest, Held, HoldError,
 };
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Fuse};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, ErrorKind, FromRedisValue, RedisError, Value, cmd};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
-use tokio_util::task::AbortOnDropHandle;
 use wasmtime::component::{
     ComponentNamedList, ComponentType, Lift, Linker, LinkerInstance, Lower, Resource, ResourceType,
 };
@@ -136,7 +138,6 @@ impl<const C: bool> Limits<C> {
                 let config = AsyncConnectionConfig::new().set_response_timeout(None);
                 let (client, driver) =
                     MultiplexedConnection::new_with_config(&address.login, stream, config).await?;
-                let driver = connector.spawn(driver);
                 Connection::new(client, driver, memory, permit)
             };
             timeout(CONNECT_TIMEOUT, opening)
@@ -174,25 +175,43 @@ struct Open {
     _permit: OwnedSemaphorePermit,
 }
 
-/// The library's connection and its task. Dropping this closes the stream.
+/// The library's connection and the future that does its IO. Dropping this closes the stream.
 struct Client {
     connection: MultiplexedConnection,
     /// Covers the write buffer, which stays as large as the largest command.
     buffer: Held,
-    _driver: AbortOnDropHandle<()>,
+    driver: Fuse<BoxFuture<'static, ()>>,
+}
+
+impl Client {
+    /// Does the IO on the caller's task, because a task of its own would cost two thread switches
+    /// for each command.
+    async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, RedisError> {
+        let mut response = pin!(command.query_async(&mut self.connection));
+        poll_fn(|cx| {
+            let polled = response.as_mut().poll(cx);
+            if polled.is_ready() {
+                return polled;
+            }
+            // A driver that has ended fails the response.
+            let _ = self.driver.poll_unpin(cx);
+            response.as_mut().poll(cx)
+        })
+        .await
+    }
 }
 
 impl Connection {
     fn new(
         client: MultiplexedConnection,
-        driver: AbortOnDropHandle<()>,
+        driver: impl Future<Output = ()> + Send + 'static,
         memory: ContainerMemory,
         permit: OwnedSemaphorePermit,
     ) -> Outcome<Self> {
         let client = Client {
             connection: client,
             buffer: memory.hold(0)?,
-            _driver: driver,
+            driver: driver.boxed().fuse(),
         };
         Ok(Self(Arc::new(Open {
             client: tokio::sync::Mutex::new(Some(client)),
@@ -216,7 +235,7 @@ impl Connection {
             };
             let response = async {
                 client.buffer.grow_to(bytes)?;
-                Outcome::Ok(command.query_async::<T>(&mut client.connection).await?)
+                Outcome::Ok(client.query::<T>(&command).await?)
             };
             let response = response.await;
             *slot = Some(client);
@@ -443,8 +462,8 @@ impl<const C: bool> Functions<'_, C> {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+    use tokio_util::task::AbortOnDropHandle;
 
     use super::*;
 
@@ -464,7 +483,6 @@ mod tests {
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         let opening = MultiplexedConnection::new_with_config(&login, stream, config);
         let (client, driver) = opening.await.unwrap();
-        let driver = AbortOnDropHandle::new(tokio::spawn(driver));
         let permit = Arc::clone(&limits.connections).acquire_owned().await;
         let connection = Connection::new(client, driver, limits.memory.clone(), permit.unwrap());
         (connection.unwrap(), server)
@@ -507,6 +525,16 @@ mod tests {
         assert!(error.to_string().contains("close a connection"), "{error}");
         connections.remove(0);
         set(&connections[1]).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_command_fails_after_the_server_has_closed_an_idle_connection() {
+        let (connection, server) = connected().await;
+        drop(server);
+        for _ in 0..2 {
+            let response = timeout(CONNECT_TIMEOUT, connection.send::<Value>(cmd("PING"))).await;
+            assert!(matches!(response, Ok(Err(Error::Other(_)))), "{response:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
