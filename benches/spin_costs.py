@@ -28,6 +28,7 @@ REDIS_HOST = "10.77.0.1"
 NODE_PORT = 30080
 PEER_PORT = 8000
 WAIT_SECONDS = 300
+ROUNDS = 3
 CLONE_NEWNET = 0x40000000
 # wrk cycles through the paths after `--`.
 CYCLE = """
@@ -95,12 +96,15 @@ class Server:
         until("the server is idle", is_idle)
 
     def cost(self, *paths: str) -> float:
-        """Returns the CPU time of one request."""
+        """Returns the CPU time of one request, in the round that compiling disturbed least."""
         until(f"{paths[0]} is served", lambda: answers(self.port, paths[0]))
+        return min(self.round(paths) for _ in range(ROUNDS))
+
+    def round(self, paths: tuple[str, ...]) -> float:
         self.until_idle()
         before = self.cpu()
         url = f"http://127.0.0.1:{self.port}"
-        load = ["wrk", "-t1", "-c4", "-d2s", "--timeout=1m", "-s", "cycle.lua", url]
+        load = ["wrk", "-t1", "-c4", "-d1s", "--timeout=1m", "-s", "cycle.lua", url]
         report = run(*load, "--", *paths)
         count = re.search(r"(\d+) requests in", report)
         if not count or "Non-2xx" in report or "Socket errors" in report:
@@ -212,8 +216,11 @@ class Bench:
         cost = functools.cache(lambda name: self.node.cost(f"/{name}/{count}"))
         with self.interfaces():
             run(self.program, "sql", "pod/app", fill)
+            until("the keys are set", lambda: answers(NODE_PORT, f"/set-2/{count}"))
+            seconds = self.node.cost(f"/set-2/{scale}")
+            peer_seconds = self.node.cost(f"/set-wasi/{scale}")
+            yield Row(f"{scale} keys set", seconds, "wasi:keyvalue", peer_seconds)
             for what, operation, peer, peer_operation in [
-                ("keys set", "set-2", "wasi:keyvalue", "set-wasi"),
                 ("keys read", "get-2", "wasi:keyvalue", "get-wasi"),
                 ("keys read, async", "get-3", "wasi:keyvalue", "get-wasi"),
                 ("keys listed as a stream", "keys-3", "a list", "keys-2"),
@@ -294,7 +301,7 @@ def main() -> None:
     rows = {row.__name__: row for row in ROWS}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=lambda path: Path(path).resolve())
-    parser.add_argument("rows", nargs="*", choices=rows)
+    parser.add_argument("rows", nargs="*", help=", ".join(rows))
     arguments = parser.parse_args()
     with contextlib.ExitStack() as stack:
         home = stack.enter_context(tempfile.TemporaryDirectory())

@@ -23,6 +23,7 @@ use crate::calls::bare::{State, link};
 use crate::calls::idle::bindings::Numbered;
 use crate::calls::idle::{deploy_and_call, numbered};
 use crate::objects::deployment;
+use crate::program::until;
 use crate::report::{Report, Target, process_cpu};
 
 mod bindings {
@@ -357,6 +358,11 @@ async fn functions(rows: &mut Rows<'_>) -> Result<()> {
     let time = mean(async || Ok(cluster.api().list::<Value>("pods").await?)).await?;
     rows.beside("ApiClient::list", time, floor);
     let name = "deployment/web";
+    let is_complete = |metrics: &Vec<_>| metrics.len() == rows.size;
+    until("the node has measured its pods", async || {
+        cluster.metrics(name).await.ok().filter(is_complete)
+    })
+    .await?;
     let time = mean(async || Ok(cluster.metrics(name).await?)).await?;
     rows.alone("metrics", time);
     rows.alone(
