@@ -2,7 +2,8 @@
 //!
 //! A database exists in memory only while it has sessions, and uses threads only while they have
 //! requests: one for all writers, one for all confirmations, and one for each running reader. A
-//! [brief] statement of a local guest runs on that guest's thread instead.
+//! [brief] statement of a local guest runs on that guest's thread instead, or among its
+//! [readers].
 
 mod brief;
 mod confirmations;
@@ -20,6 +21,7 @@ mod pages;
 mod pending;
 mod policy;
 mod queue;
+mod readers;
 mod session;
 mod temporary;
 #[cfg(test)]
@@ -42,11 +44,12 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::brief::may_be_brief;
 pub(crate) use self::continuation::Continuable;
 pub(crate) use self::database::Database;
-pub(crate) use self::handle::{Answer, SessionHandle};
+pub(crate) use self::handle::SessionHandle;
 use self::memory::ClientMemory;
 pub(crate) use self::memory::{RECALLED, Reservation};
 use self::pace::CpuLimit;
 pub(crate) use self::pace::STATEMENT_TIMEOUT;
+use self::readers::Readers;
 pub(crate) use self::session::Session;
 use self::temporary::ClientFiles;
 pub(crate) use self::temporary::TemporaryStorage;
@@ -89,6 +92,7 @@ pub(crate) struct Client {
     temporary_files: Arc<ClientFiles>,
     sessions: Arc<Semaphore>,
     cpu: Arc<CpuLimit>,
+    readers: Readers,
     owner: Owner,
     threads: budget::Budget,
     busy_databases: budget::Budget,
@@ -151,6 +155,7 @@ impl OpenDatabases {
                 temporary_files: ClientFiles::new(&account.owner, budgets),
                 sessions: Arc::new(Semaphore::new(CLIENT_SESSIONS_MAX)),
                 cpu: Arc::default(),
+                readers: Readers::default(),
                 owner: account.owner.clone(),
                 threads: budgets.of(THREADS, RUNNING_MAX),
                 busy_databases: budgets.of(BUSY_DATABASES, BUSY_DATABASES_MAX),

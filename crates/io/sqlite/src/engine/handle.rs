@@ -17,8 +17,8 @@ use tokio::time::{sleep, timeout};
 
 use super::confirmations::{Confirmations, Waiter};
 use super::continuation::continue_here;
-use super::pace::Pace;
-use super::queue::{Ticket, Turn, run_waiting_jobs};
+use super::pace::{Lender, Pace};
+use super::queue::{Queue, Ticket, Turn, run_waiting_jobs};
 use super::session::{Admission, Need, WRITER_TIMEOUT};
 use super::threads::Threads;
 use super::{Client, Database, Session};
@@ -35,47 +35,6 @@ enum StepError {
     Stopped(#[from] RecvError),
 }
 
-/// The reply of a request that the session has finished, but that the volume may not have confirmed.
-pub(crate) struct Answer {
-    reply: Reply,
-    unconfirmed: Option<Unconfirmed>,
-}
-
-struct Unconfirmed {
-    done: oneshot::Receiver<Result<(), FileError>>,
-    /// Pays for the thread that waits for the volume.
-    _slot: Arc<Guard>,
-}
-
-impl From<Reply> for Answer {
-    fn from(reply: Reply) -> Self {
-        Self {
-            reply,
-            unconfirmed: None,
-        }
-    }
-}
-
-impl Answer {
-    pub(crate) fn continues_session(&self) -> bool {
-        self.reply.continues_session()
-    }
-
-    /// Waits until the client may see the reply. The session holds no lock meanwhile.
-    pub(crate) async fn confirmed(self) -> Reply {
-        if let Some(mut unconfirmed) = self.unconfirmed
-            && let Err(error) = stepped(&mut unconfirmed.done).await
-        {
-            return Reply::Lost(error.to_string());
-        }
-        self.reply
-    }
-}
-
-async fn stepped(done: &mut oneshot::Receiver<Result<(), FileError>>) -> Result<(), StepError> {
-    Ok(done.await??)
-}
-
 /// Runs the requests of a session, one at a time.
 pub(crate) struct SessionHandle {
     session: Arc<Mutex<Session>>,
@@ -89,6 +48,8 @@ pub(crate) struct SessionHandle {
     ticket: Option<Ticket>,
     /// Tells whether the thread that polls a request may block.
     pub(crate) may_block: fn() -> bool,
+    /// Where its brief queries run otherwise. `None` gives each a thread of its own.
+    readers: Option<Arc<Queue>>,
     /// That of the next or the current request.
     barrier: Barrier,
 }
@@ -108,7 +69,17 @@ impl SessionHandle {
             session: Arc::new(Mutex::new(session)),
             ticket: None,
             may_block: || false,
+            readers: None,
             barrier: Barrier::New,
+        }
+    }
+
+    /// Lets brief queries share a thread. One that turns out not to be brief then takes two steps,
+    /// which pays only if its caller is in this process.
+    pub(crate) fn share_reader_threads(&mut self) {
+        // Under virtual time, there are no threads to save.
+        if self.pace.virtual_time.is_none() {
+            self.readers = Some(self.client.readers.assign());
         }
     }
 
@@ -127,9 +98,9 @@ impl SessionHandle {
         if self.pace.virtual_time.is_some() || confirmations.is_recent() {
             return Ok(());
         }
-        let (waiter, mut done) = oneshot::channel();
+        let (waiter, done) = oneshot::channel();
         confirmations.request(&self.threads, waiter);
-        let confirmed = stepped(&mut done).await;
+        let confirmed = async { Ok::<_, StepError>(done.await??) }.await;
         confirmed.map_err(|error| Reply::Ended(error.to_string()))
     }
 
@@ -141,70 +112,78 @@ impl SessionHandle {
 
     /// A caller that drops the future must [close](Self::close) the session.
     pub(crate) async fn run(&mut self, request: Request) -> Reply {
-        self.answer(request).await.confirmed().await
-    }
-
-    /// Like [`Self::run`], but a brief query leaves the wait for its confirmation to the caller.
-    pub(crate) async fn answer(&mut self, request: Request) -> Answer {
-        let answer = self.run_steps(request).await;
+        let reply = self.run_steps(request).await;
         self.barrier = Barrier::New;
         let Some(time) = &self.pace.virtual_time else {
-            return answer;
+            return reply;
         };
         // The request has run in one instant, and its reply comes later.
         sleep(time.reply_delay()).await;
         // The writer may have crashed after the commit.
         match self.database.files.volume.usage() {
-            Err(error) if answer.continues_session() => Reply::Lost(error.to_string()).into(),
-            _ => answer,
+            Err(error) if reply.continues_session() => Reply::Lost(error.to_string()),
+            _ => reply,
         }
     }
 
-    async fn run_steps(&mut self, request: Request) -> Answer {
-        let slot = match self.client.slot_of(&self.database).await {
+    async fn run_steps(&mut self, request: Request) -> Reply {
+        let _slot = match self.client.slot_of(&self.database).await {
             Ok(slot) => slot,
-            Err(error) => return Reply::Ended(error.to_string()).into(),
+            Err(error) => return Reply::Ended(error.to_string()),
         };
         self.session().begin(request);
-        let mut can_borrow = self.session().may_be_brief() && (self.may_block)();
+        let mut may_be_brief = self.session().may_be_brief();
         loop {
             let need = self.session().need();
-            let result = match need {
-                Need::Thread if std::mem::take(&mut can_borrow) => {
-                    let mut done = self.step_on_caller();
-                    if let Some(reply) = self.take_unlocked_reply() {
-                        let unconfirmed = Some(Unconfirmed { done, _slot: slot });
-                        return Answer { reply, unconfirmed };
-                    }
-                    stepped(&mut done).await
-                }
+            let stepped = match need {
+                Need::Thread if std::mem::take(&mut may_be_brief) => self.step_briefly().await,
                 Need::Thread => self.step_on_own_thread(Admission::Unchanged).await,
                 Need::Turn => self.step_in_turn().await,
                 // A step ends only after the confirmation that it needs.
-                Need::Confirmation | Need::Nothing => return self.session().take_reply().into(),
+                Need::Confirmation | Need::Nothing => return self.session().take_reply(),
             };
-            match result {
+            match stepped {
                 Ok(()) => {}
                 Err(StepError::NoThread(error)) if !self.session().has_run_statements() => {
-                    return Reply::Ended(error.to_string()).into();
+                    return Reply::Ended(error.to_string());
                 }
-                Err(error) => return Reply::Lost(error.to_string()).into(),
+                Err(error) => return Reply::Lost(error.to_string()),
             }
         }
     }
 
-    /// Ends a request that needs nothing but a confirmation, unless it is part of a transaction.
-    fn take_unlocked_reply(&self) -> Option<Reply> {
-        let mut session = self.session();
-        let is_unlocked = session.need() == Need::Confirmation && !session.in_transaction();
-        is_unlocked.then(|| session.take_reply())
+    async fn step_briefly(&self) -> Result<(), StepError> {
+        if (self.may_block)() {
+            return self.step_on_caller().await;
+        }
+        // A transaction must not keep its locks while it waits behind other queries.
+        let in_transaction = self.session().in_transaction();
+        match &self.readers {
+            Some(readers) if !in_transaction => self.step_in_queue(readers).await,
+            _ => self.step_on_own_thread(Admission::Unchanged).await,
+        }
     }
 
-    fn step_on_caller(&self) -> oneshot::Receiver<Result<(), FileError>> {
+    async fn step_in_queue(&self, readers: &Arc<Queue>) -> Result<(), StepError> {
+        let thread = self.client.thread().await?;
+        let (waiter, done) = oneshot::channel();
+        let step = self.step(waiter, Some(thread));
+        let work = Box::new(move |turn| {
+            drop(step.run(Admission::Borrowed(Lender::Queue)));
+            Some(turn)
+        });
+        readers.push(self.threads.clone(), work);
+        Ok(done.await??)
+    }
+
+    async fn step_on_caller(&self) -> Result<(), StepError> {
         let (waiter, done) = oneshot::channel();
         // Other writers do not run on this thread.
-        drop(self.step(waiter, None).run(Admission::Borrowed));
-        done
+        drop(
+            self.step(waiter, None)
+                .run(Admission::Borrowed(Lender::Caller)),
+        );
+        Ok(done.await??)
     }
 
     async fn step_on_own_thread(&self, admission: Admission) -> Result<(), StepError> {

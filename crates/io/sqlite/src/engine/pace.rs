@@ -71,17 +71,27 @@ struct Running {
     /// The same when the step began.
     first_cpu_nanos: u64,
     thread: Thread,
+    /// A caller measures its own thread.
+    is_measured_by_caller: bool,
+}
+
+/// Who lets a brief step use its thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lender {
+    Caller,
+    /// A queue of [readers](super::readers).
+    Queue,
 }
 
 /// Whose thread a step runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Thread {
     Own,
-    /// Its caller's, which it must give back at this time.
+    /// A lender's, which it must give back at this time.
     BorrowedUntil(Instant),
-    /// Its caller's, and it has been told to stop for that reason.
+    /// A lender's, and it has been told to stop for that reason.
     Overrun,
-    /// Its caller's, until it ends.
+    /// A lender's, until it ends.
     Kept,
 }
 
@@ -142,15 +152,17 @@ impl Pace {
                 cpu_nanos,
                 first_cpu_nanos: cpu_nanos,
                 thread: Thread::Own,
+                is_measured_by_caller: false,
             });
         }
         Paced(Arc::clone(self))
     }
 
-    /// Stops the running step after `time`, because its thread is the caller's.
-    pub(super) fn borrow_thread(&self, time: Duration) {
+    /// Stops the running step after `time`, because others wait for its thread.
+    pub(super) fn borrow_thread(&self, lender: Lender, time: Duration) {
         if let Some(running) = &mut *self.running.lock() {
             running.thread = Thread::BorrowedUntil(running.charged_at + time);
+            running.is_measured_by_caller = lender == Lender::Caller;
         }
     }
 
@@ -227,8 +239,7 @@ impl Drop for Paced {
     fn drop(&mut self) {
         if let Some(mut running) = self.0.running.lock().take() {
             self.0.limit.charge(running.lap());
-            // A caller measures its own thread.
-            if running.thread == Thread::Own {
+            if !running.is_measured_by_caller {
                 let used = running.cpu_nanos.saturating_sub(running.first_cpu_nanos);
                 self.0.used_nanos.fetch_add(used, Ordering::Relaxed);
             }

@@ -30,7 +30,7 @@ use super::database::{
 use super::files::{File, Role};
 use super::import::{Import, ImportError};
 use super::memory::{RECALLED, Reservation, STACK_BYTES_MAX};
-use super::pace::{Pace, STATEMENT_TIMEOUT};
+use super::pace::{Lender, Pace, STATEMENT_TIMEOUT};
 use super::policy::{self, Refusal, Verdict};
 use super::queue::Turn;
 use super::temporary::{TemporaryFiles, TemporaryStorage};
@@ -158,8 +158,8 @@ pub(super) enum Need {
 #[derive(Debug)]
 pub(super) enum Admission {
     Unchanged,
-    /// Like `Unchanged`, but the step runs on its caller's thread, so it must be brief.
-    Borrowed,
+    /// Like `Unchanged`, but others wait for the step's thread, so it must be brief.
+    Borrowed(Lender),
     Granted(Turn),
     /// It has waited too long, or was canceled.
     Refused,
@@ -382,7 +382,10 @@ impl Session {
     pub(super) fn step(&mut self, admission: Admission) -> Option<Turn> {
         let _entered = self.context.enter();
         let is_refused = matches!(admission, Admission::Refused);
-        let is_borrowed = matches!(admission, Admission::Borrowed);
+        let lender = match admission {
+            Admission::Borrowed(lender) => Some(lender),
+            _ => None,
+        };
         if let Admission::Granted(turn) = admission {
             self.turn = Some(turn);
         }
@@ -398,8 +401,8 @@ impl Session {
         let paced = self.context.pace.begin_step();
         let progress = match &request {
             _ if is_refused => Err(Failure::Locked),
-            Request::Execute { sql, parameters } if is_borrowed => {
-                self.try_briefly(sql, parameters)
+            Request::Execute { sql, parameters } if let Some(lender) = lender => {
+                self.try_briefly(sql, parameters, lender)
             }
             Request::Execute { sql, parameters } => self.execute(sql, parameters),
             Request::Script(sql) => self.script(sql),
@@ -501,8 +504,13 @@ impl Session {
     }
 
     /// Runs a statement if it is brief. Otherwise it has no effect, and needs a thread.
-    fn try_briefly(&mut self, sql: &str, parameters: &Parameters) -> Result<Progress, Failure> {
-        self.context.pace.borrow_thread(BRIEF_TIME_MAX);
+    fn try_briefly(
+        &mut self,
+        sql: &str,
+        parameters: &Parameters,
+        lender: Lender,
+    ) -> Result<Progress, Failure> {
+        self.context.pace.borrow_thread(lender, BRIEF_TIME_MAX);
         let progress = self.execute(sql, parameters);
         if progress.is_err() && self.context.pace.has_overrun() {
             self.release_result();

@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Gateway;
 use super::local::{Local, TRANSACTION_IDLE_TIMEOUT, idle_for};
-use crate::engine::{Answer, Database, RECALLED, Reservation};
+use crate::engine::{Database, RECALLED, Reservation, may_be_brief};
 use crate::protocol::{Open, Reply, Request, Target};
 
 /// Has one session after another, as a stream does. Dropping it or its request ends the session.
@@ -84,16 +84,17 @@ impl Direct {
             (State::Idle { .. }, Request::Close) => Reply::Done,
             (State::Idle { mut session, .. }, request) => {
                 session.handle().may_block = may_block;
+                // Such a query has no lock left when its step ends.
+                let is_lone_query = !session.handle().session().in_transaction()
+                    && matches!(&request, Request::Execute { sql, .. } if may_be_brief(sql, false));
                 let mut running = Box::pin(run(Arc::clone(&self.state), session, request));
                 // A guest may be paused or busy for any time, and must not keep locks meanwhile.
                 let ran = match running.as_mut().now_or_never() {
                     Some(ran) => Ok(ran),
+                    None if is_lone_query => Ok(running.await),
                     None => AbortOnDropHandle::new(gateway.runtime.spawn(running)).await,
                 };
-                match ran {
-                    Ok(Finished { answer, _memory }) => answer.confirmed().await,
-                    Err(error) => Reply::Lost(error.to_string()),
-                }
+                ran.map_or_else(|error| Reply::Lost(error.to_string()), |ran| ran.reply)
             }
         }
     }
@@ -102,10 +103,11 @@ impl Direct {
         let Target::Volume { writer, client } = open.target.clone() else {
             return Reply::Refused(DatabaseError::AccessDenied);
         };
-        let session = match Local::open(gateway, writer, &client, open).await {
+        let mut session = match Local::open(gateway, writer, &client, open).await {
             Ok(session) => Box::new(session),
             Err(reply) => return reply,
         };
+        session.handle().share_reader_threads();
         self.recent = Some(Arc::clone(&session.database));
         // The last session's watcher may not have ended yet.
         self.state = Arc::default();
@@ -118,18 +120,18 @@ impl Direct {
 
 /// A reply, which stays charged until its client has taken it.
 struct Finished {
-    answer: Answer,
+    reply: Reply,
     _memory: Reservation,
 }
 
 async fn run(state: Arc<Mutex<State>>, mut session: Box<Local>, request: Request) -> Finished {
-    let answer = session.handle().answer(request).await;
+    let reply = session.handle().run(request).await;
     let memory = session.handle().session().take_result_memory();
-    if answer.continues_session() {
+    if reply.continues_session() {
         keep(&state, session);
     }
     Finished {
-        answer,
+        reply,
         _memory: memory,
     }
 }

@@ -194,6 +194,11 @@ pub(crate) fn is_in_slice() -> bool {
     SINCE.get().is_some()
 }
 
+/// Identifies the slice of this thread's guest.
+pub(crate) fn current() -> Option<Instant> {
+    SINCE.get()
+}
+
 /// Returns whether this thread's guest is allowed to block the thread.
 pub(crate) fn may_block() -> bool {
     SINCE.get().is_some() && HAS_FILES.get()

@@ -1,6 +1,7 @@
 //! A container's connection to a SQLite database. It charges each statement to the container.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use coracle_api::Uid;
 use coracle_runtime::barrier::{Barrier, DataSource};
@@ -28,6 +29,8 @@ pub struct Database(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     connection: Mutex<Box<dyn DatabaseConnection>>,
+    /// The slice in which the last statement has ended, if it could have borrowed the thread.
+    answered_in: parking_lot::Mutex<Option<Instant>>,
     account: Arc<Account>,
     _held: Held,
 }
@@ -59,6 +62,7 @@ impl Database {
         connection.lend_thread(slices::has_own_thread);
         Ok(Self(Arc::new(Shared {
             connection: Mutex::new(connection),
+            answered_in: parking_lot::Mutex::default(),
             account,
             _held: held,
         })))
@@ -91,13 +95,17 @@ impl Database {
         while let Some(pause) = account.pause(tokio::time::Instant::now().into_std()) {
             tokio::time::sleep(pause).await;
         }
-        if connection.could_borrow_thread(&sql) {
+        let could_borrow = connection.could_borrow_thread(&sql);
+        // Getting a thread costs more than handing one statement over, so it takes two in a row.
+        let is_in_a_row = *self.0.answered_in.lock() == slices::current();
+        if could_borrow && (is_in_a_row || slices::has_own_thread()) {
             slices::borrow_thread().await;
         }
         if barrier == Barrier::Shared {
             connection.share_barrier();
         }
         let rows = connection.execute(sql, parameters).await;
+        *self.0.answered_in.lock() = slices::current().filter(|_| could_borrow);
         account.charge_cpu(connection.counters().cpu_nanos);
         drop(request);
 

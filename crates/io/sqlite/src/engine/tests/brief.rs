@@ -63,3 +63,30 @@ fn a_query_that_takes_longer_starts_again_elsewhere_and_keeps_its_transaction() 
     assert_eq!(try_here(&mut session, "COMMIT").0, "");
     assert_eq!(run(&mut node.open(), "SELECT a FROM t"), "7");
 }
+
+#[test]
+fn an_endless_query_does_not_hold_up_the_queue_of_its_pods_other_queries() {
+    let node = Node::new();
+    let open = || {
+        let mut session = node.open();
+        session.share_reader_threads();
+        session
+    };
+    let mut endless = open();
+    let sql = format!("SELECT * FROM ({ENDLESS} SELECT i FROM n) WHERE i = 0");
+    let parameters = Parameters::new(&[]);
+    let mut running = Box::pin(endless.run(Request::Execute { sql, parameters }));
+    assert!(
+        RUNTIME
+            .block_on(async { running.as_mut().now_or_never() })
+            .is_none()
+    );
+
+    // There are fewer queues than cores, so one of these shares that query's.
+    for _ in 0..std::thread::available_parallelism().unwrap().get() {
+        // It also reports its CPU time, which no caller has measured.
+        assert_eq!(try_here(&mut open(), "SELECT 7"), ("7".into(), false));
+    }
+    drop(running);
+    endless.close();
+}

@@ -230,22 +230,6 @@ fn a_confirmation_does_not_acknowledge_a_commit_that_followed_its_start() {
 }
 
 #[test]
-fn a_brief_query_frees_its_session_before_its_reply_is_confirmed() {
-    let database = Replicating::new();
-    let mut session = database.node.open();
-    session.may_block = || true;
-    let answer = RUNTIME.block_on(session.answer(statement("SELECT a FROM t")));
-    assert!(session.session().can_look_new());
-    let mut pending = Pending(Box::pin(answer.confirmed()));
-    assert!(pending.poll().is_none(), "the reply did not wait");
-
-    database.decide(Ok(()));
-    database.decide(Ok(()));
-
-    assert_eq!(text(pending.reply()), "0");
-}
-
-#[test]
 fn no_row_error_or_export_reveals_a_commit_before_it_is_durable() {
     let requests = [
         statement("SELECT a FROM t"),
@@ -256,12 +240,19 @@ fn no_row_error_or_export_reveals_a_commit_before_it_is_durable() {
         Request::Script("SELECT a FROM t; DELETE FROM t".into()),
         Request::Export,
     ];
-    let threads: [fn() -> bool; 2] = [|| false, || true];
+    let placements: [fn(&mut SessionHandle); 3] = [
+        |_| {},
+        |session| session.may_block = || true,
+        SessionHandle::share_reader_threads,
+    ];
     for begin in [None, Some("BEGIN"), Some("BEGIN IMMEDIATE")] {
-        for (request, may_block) in requests.iter().flat_map(|it| threads.map(|may| (it, may))) {
+        for (request, place) in requests
+            .iter()
+            .flat_map(|it| placements.map(|place| (it, place)))
+        {
             let database = Replicating::new();
             let mut session = database.node.open();
-            session.may_block = may_block;
+            place(&mut session);
             if let Some(begin) = begin {
                 assert_eq!(text(execute(&mut session, begin, &[])), "");
             }
