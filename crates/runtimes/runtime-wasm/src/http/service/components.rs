@@ -143,8 +143,12 @@ fn file_body(path: PathBuf, threads: Budget, owner: Owner) -> WasiBody {
         let threads = threads.clone();
         let owner = owner.clone();
         async move {
-            let read = move || read_chunk(&path, offset);
-            let chunk = spawn_blocking(threads.charged(&owner, read).await).await??;
+            let chunk = if let Some(chunk) = cached_chunk(&path, offset) {
+                chunk
+            } else {
+                let read = move || read_chunk(&path, offset);
+                spawn_blocking(threads.charged(&owner, read).await).await??
+            };
             let next = offset + chunk.len() as u64;
             io::Result::Ok((!chunk.is_empty()).then(|| (Frame::data(chunk), next)))
         }
@@ -160,4 +164,30 @@ fn read_chunk(path: &Path, offset: u64) -> io::Result<Bytes> {
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
     Ok(chunk.into())
+}
+
+/// Returns a chunk if the kernel has it without waiting for the disk. Changing threads would cost
+/// several times as much as this read.
+#[cfg(target_os = "linux")]
+fn cached_chunk(path: &Path, offset: u64) -> Option<Bytes> {
+    use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+    use rustix::io::{ReadWriteFlags, preadv2};
+
+    // A run under virtual time must not depend on the kernel's cache.
+    if coracle_os::task::is_inline() {
+        return None;
+    }
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+    let file = openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED).ok()?;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let buffers = &mut [io::IoSliceMut::new(&mut chunk)];
+    let length = preadv2(file, buffers, offset, ReadWriteFlags::NOWAIT).ok()?;
+    chunk.truncate(length);
+    // Linux 5.9 and 5.10 may return 0 before the end of the file.
+    (length > 0).then(|| chunk.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn cached_chunk(_: &Path, _: u64) -> Option<Bytes> {
+    None
 }
