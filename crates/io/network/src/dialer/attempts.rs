@@ -1,5 +1,6 @@
 //! The order in which one client tries the endpoints of a Service, and when it waits for new ones.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use coracle_api::Revision;
@@ -7,6 +8,7 @@ use coracle_runtime::{OpenError, OpenErrorKind};
 use coracle_store::View;
 use tokio::time::Instant;
 
+use super::balancer::Order;
 use super::endpoints::{self, Candidates, Endpoint, Unroutable};
 use super::{
     End, Protocol, ServicePort, WhileTerminating, is_member_node, is_silent, is_terminating,
@@ -26,7 +28,9 @@ pub(super) struct Attempts<'a> {
     plane: &'a DataPlane,
     to: &'a ServicePort,
     hold: Hold<'a>,
-    untried: std::vec::IntoIter<Endpoint>,
+    untried: Order,
+    /// The untried endpoints whose machine was silent when their turn came.
+    postponed: VecDeque<Endpoint>,
     affinity: Option<Duration>,
     /// The revision of the last change when the endpoints were read, or `None` before the first
     /// read.
@@ -47,7 +51,8 @@ impl<'a> Attempts<'a> {
             plane,
             to,
             hold: Hold::new(plane, to),
-            untried: Vec::new().into_iter(),
+            untried: Order::default(),
+            postponed: VecDeque::new(),
             affinity: None,
             seen: None,
             is_denied: true,
@@ -63,7 +68,7 @@ impl<'a> Attempts<'a> {
         let plane = self.plane;
         let to = self.to;
         loop {
-            for endpoint in self.untried.by_ref() {
+            while let Some(endpoint) = self.next_untried() {
                 match permit_endpoint(plane, &to.from, &endpoint, Protocol::Tcp) {
                     Ok(()) => {
                         self.is_denied = false;
@@ -98,12 +103,20 @@ impl<'a> Attempts<'a> {
             self.is_denied = true;
             self.has_met_silence = false;
             self.has_met_stop = false;
-            let mut order = plane.balancer.order(to, candidates, Instant::now());
-            // A silent machine costs the client seconds, and its pods still count as ready for a
-            // while. Try it last.
-            order.sort_by_cached_key(|endpoint| is_silent(plane, endpoint));
-            self.untried = order.into_iter();
+            self.untried = plane.balancer.order(to, candidates, Instant::now());
         }
+    }
+
+    /// A silent machine costs the client seconds, and its pods still count as ready for a while, so
+    /// they come last.
+    fn next_untried(&mut self) -> Option<Endpoint> {
+        for endpoint in self.untried.by_ref() {
+            if !is_silent(self.plane, &endpoint) {
+                return Some(endpoint);
+            }
+            self.postponed.push_back(endpoint);
+        }
+        self.postponed.pop_front()
     }
 
     fn is_failing_over(&self) -> bool {

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher as _;
 use std::net::IpAddr;
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::{ObjectKey, Revision};
@@ -49,6 +51,24 @@ struct Affinity {
     until: Instant,
 }
 
+/// The endpoints that one connection has yet to try. Most take the first, so none is copied before
+/// its turn.
+#[derive(Debug, Default)]
+pub(super) struct Order {
+    endpoints: Arc<[Endpoint]>,
+    /// These wrap around at the end of the endpoints.
+    indexes: Range<usize>,
+}
+
+impl Iterator for Order {
+    type Item = Endpoint;
+
+    fn next(&mut self) -> Option<Endpoint> {
+        let index = self.indexes.next()? % self.endpoints.len();
+        Some(self.endpoints[index].clone())
+    }
+}
+
 impl Balancer {
     /// Returns the endpoints that a connection may try, from the cache if possible.
     pub(super) fn candidates(
@@ -86,29 +106,27 @@ impl Balancer {
 
     /// Orders the endpoints for a connection. The client's affinity endpoint comes first, or else
     /// the next in round-robin order.
-    pub(super) fn order(
-        &self,
-        to: &ServicePort,
-        candidates: Candidates,
-        now: Instant,
-    ) -> Vec<Endpoint> {
+    pub(super) fn order(&self, to: &ServicePort, candidates: Candidates, now: Instant) -> Order {
         let Candidates {
-            mut endpoints,
+            endpoints,
             affinity,
         } = candidates;
         let stay = affinity
             .and_then(|_| self.stay(to))
             .filter(|stay| stay.until > now);
-        if let Some(at) = stay.and_then(|stay| {
+        let first = if let Some(at) = stay.and_then(|stay| {
             endpoints
                 .iter()
                 .position(|endpoint| endpoint.address == stay.address)
         }) {
-            endpoints.swap(0, at);
+            at
         } else if let count @ 2.. = endpoints.len() {
-            endpoints.rotate_left(self.next(&to.service) % count);
-        }
-        endpoints
+            self.next(&to.service) % count
+        } else {
+            0
+        };
+        let indexes = first..first + endpoints.len();
+        Order { endpoints, indexes }
     }
 
     /// Records a connection, and renews the client's session affinity if the Service uses it.

@@ -127,12 +127,14 @@ impl Callee {
     pub fn route(&self, plane: &DataPlane) -> Result<CallRoute, OpenError> {
         let candidates = endpoints::candidates(&plane.view(), &self.0);
         let mut candidates = candidates.map_err(|reason| OpenError::other(reason.to_string()))?;
-        candidates.endpoints.retain(|one| one.pod.is_some());
+        let of_pods = candidates.endpoints.iter().filter(|one| one.pod.is_some());
+        candidates.endpoints = of_pods.cloned().collect();
         if candidates.endpoints.is_empty() {
             return Err(OpenError::other("no endpoint is a pod"));
         }
         let affinity = candidates.affinity;
-        let mut endpoints = plane.balancer.order(&self.0, candidates, Instant::now());
+        let order = plane.balancer.order(&self.0, candidates, Instant::now());
+        let mut endpoints: Vec<Endpoint> = order.collect();
         endpoints.sort_by_cached_key(|endpoint| {
             let (node, _) = endpoint.pod.as_ref()?;
             Some((*node != plane.node, is_silent(plane, endpoint)))

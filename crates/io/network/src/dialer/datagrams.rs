@@ -54,7 +54,7 @@ async fn dial_endpoint(
     let (candidates, _) = super::attempts::candidates(plane, &mut Hold::new(plane, to), to).await?;
     let affinity = candidates.affinity;
     let mut last = OpenError::refused("connection refused");
-    let mut order = plane.balancer.order(to, candidates, Instant::now());
+    let mut order = Vec::from_iter(plane.balancer.order(to, candidates, Instant::now()));
     order.sort_by_cached_key(|endpoint| is_silent(plane, endpoint));
     for endpoint in order {
         if let Err(denied) = permit_endpoint(plane, &to.from, &endpoint, Protocol::Udp) {

@@ -66,7 +66,7 @@ impl Endpoint {
 /// The endpoints that a connection to a Service may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Candidates {
-    pub(super) endpoints: Vec<Endpoint>,
+    pub(super) endpoints: Arc<[Endpoint]>,
     /// The session affinity timeout, if any, counted from the client's last connection.
     pub(super) affinity: Option<Duration>,
 }
@@ -514,7 +514,7 @@ fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
             while_terminating,
         })
     };
-    let endpoints: Vec<Endpoint> = pods.into_iter().filter_map(endpoint).collect();
+    let endpoints: Arc<[Endpoint]> = pods.into_iter().filter_map(endpoint).collect();
     if endpoints.is_empty() {
         return Err(Unroutable::Pods(
             key.resource.to_string(),

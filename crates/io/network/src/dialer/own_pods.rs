@@ -28,11 +28,11 @@ pub(super) fn candidates(
     match listed {
         Ok(mut listed) => {
             own.retain(|own| listed.endpoints.iter().all(|it| it.pod != own.pod));
-            listed.endpoints.append(&mut own);
+            listed.endpoints = listed.endpoints.iter().cloned().chain(own).collect();
             Ok(listed)
         }
         Err(_) if !own.is_empty() => Ok(Candidates {
-            endpoints: own,
+            endpoints: own.into(),
             affinity: None,
         }),
         Err(error) => Err(error),

@@ -184,11 +184,11 @@ fn only_ready_endpoints_are_tried_in_round_robin_order() {
     let balancer = Balancer::default();
     let now = Instant::now();
     let next = || {
-        names(&balancer.order(
+        names(&Vec::from_iter(balancer.order(
             &to("web", 80),
             candidates(&view, &to("web", 80)).unwrap(),
             now,
-        ))
+        )))
     };
     assert_eq!(
         next(),
@@ -199,10 +199,7 @@ fn only_ready_endpoints_are_tried_in_round_robin_order() {
         ["10.42.0.9:4000", "10.42.0.1:3000", "10.42.0.4:3000"]
     );
     assert_eq!(next()[0], "10.42.0.1:3000");
-    let first = candidates(&view, &to("web", 80))
-        .unwrap()
-        .endpoints
-        .remove(0);
+    let first = candidates(&view, &to("web", 80)).unwrap().endpoints[0].clone();
     assert_eq!(
         first.pod,
         Some(("n1".to_owned(), Uid::from("uid-10.42.0.1")))
@@ -242,10 +239,7 @@ fn serving_terminating_endpoints_are_tried_if_none_is_ready() {
     slices["endpoints"][0]["conditions"]["serving"] = true.into();
     let view = view(&[web()], &[slices]);
     assert_eq!(tried(&view, &to("web", 80)), ["10.42.0.1:80"]);
-    let only = candidates(&view, &to("web", 80))
-        .unwrap()
-        .endpoints
-        .remove(0);
+    let only = candidates(&view, &to("web", 80)).unwrap().endpoints[0].clone();
     assert_eq!(
         only.while_terminating,
         WhileTerminating::Connect,
@@ -287,7 +281,7 @@ fn session_affinity_lasts_until_its_timeout_or_until_the_endpoint_is_gone() {
         let found = candidates(view, &to).unwrap();
         let affinity = found.affinity;
         let now = start + Duration::from_secs(at);
-        let first = balancer.order(&to, found, now).remove(0);
+        let first = balancer.order(&to, found, now).next().unwrap();
         balancer.connected(&to, &first, affinity, now);
         first.address.to_string()
     };
