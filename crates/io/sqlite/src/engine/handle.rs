@@ -17,8 +17,9 @@ use tokio::time::{sleep, timeout};
 
 use super::confirmations::{Confirmations, Waiter};
 use super::continuation::continue_here;
-use super::pace::{Lender, Pace};
-use super::queue::{Queue, Ticket, Turn, run_waiting_jobs};
+use super::pace::Pace;
+use super::queue::{Ticket, Turn, run_waiting_jobs};
+use super::readers::Reader;
 use super::session::{Admission, Need, WRITER_TIMEOUT};
 use super::threads::Threads;
 use super::{Client, Database, Session};
@@ -49,7 +50,7 @@ pub(crate) struct SessionHandle {
     /// Tells whether the thread that polls a request may block.
     pub(crate) may_block: fn() -> bool,
     /// Where its brief queries run otherwise. `None` gives each a thread of its own.
-    readers: Option<Arc<Queue>>,
+    reader: Option<Arc<Reader>>,
     /// That of the next or the current request.
     barrier: Barrier,
 }
@@ -69,7 +70,7 @@ impl SessionHandle {
             session: Arc::new(Mutex::new(session)),
             ticket: None,
             may_block: || false,
-            readers: None,
+            reader: None,
             barrier: Barrier::New,
         }
     }
@@ -79,7 +80,7 @@ impl SessionHandle {
     pub(crate) fn share_reader_threads(&mut self) {
         // Under virtual time, there are no threads to save.
         if self.pace.virtual_time.is_none() {
-            self.readers = Some(self.client.readers.assign());
+            self.reader = Some(self.client.readers.assign(&self.database));
         }
     }
 
@@ -156,33 +157,31 @@ impl SessionHandle {
         if (self.may_block)() {
             return self.step_on_caller().await;
         }
-        // A transaction must not keep its locks while it waits behind other queries.
-        let in_transaction = self.session().in_transaction();
-        match &self.readers {
-            Some(readers) if !in_transaction => self.step_in_queue(readers).await,
+        // Another connection knows neither its transaction nor its settings or temporary tables.
+        let is_plain = self.session().can_look_new();
+        match &self.reader {
+            Some(reader) if is_plain => self.step_in_queue(reader).await,
             _ => self.step_on_own_thread(Admission::Unchanged).await,
         }
     }
 
-    async fn step_in_queue(&self, readers: &Arc<Queue>) -> Result<(), StepError> {
+    async fn step_in_queue(&self, reader: &Arc<Reader>) -> Result<(), StepError> {
         let thread = self.client.thread().await?;
         let (waiter, done) = oneshot::channel();
         let step = self.step(waiter, Some(thread));
+        let admission = Admission::Queued(Arc::clone(reader));
         let work = Box::new(move |turn| {
-            drop(step.run(Admission::Borrowed(Lender::Queue)));
+            drop(step.run(admission));
             Some(turn)
         });
-        readers.push(self.threads.clone(), work);
+        reader.queue.push(self.threads.clone(), work);
         Ok(done.await??)
     }
 
     async fn step_on_caller(&self) -> Result<(), StepError> {
         let (waiter, done) = oneshot::channel();
         // Other writers do not run on this thread.
-        drop(
-            self.step(waiter, None)
-                .run(Admission::Borrowed(Lender::Caller)),
-        );
+        drop(self.step(waiter, None).run(Admission::Borrowed));
         Ok(done.await??)
     }
 

@@ -33,6 +33,7 @@ use super::memory::{RECALLED, Reservation, STACK_BYTES_MAX};
 use super::pace::{Lender, Pace, STATEMENT_TIMEOUT};
 use super::policy::{self, Refusal, Verdict};
 use super::queue::Turn;
+use super::readers::Reader;
 use super::temporary::{TemporaryFiles, TemporaryStorage};
 use super::versions::{SetterOutput as _, release_memory, transaction_state};
 use super::virtual_time::{self, VirtualTime};
@@ -158,8 +159,10 @@ pub(super) enum Need {
 #[derive(Debug)]
 pub(super) enum Admission {
     Unchanged,
-    /// Like `Unchanged`, but others wait for the step's thread, so it must be brief.
-    Borrowed(Lender),
+    /// Like `Unchanged`, but the step runs on its caller's thread, so it must be brief.
+    Borrowed,
+    /// Like `Borrowed`, but the thread and the connection are those of a queue.
+    Queued(Arc<Reader>),
     Granted(Turn),
     /// It has waited too long, or was canceled.
     Refused,
@@ -217,6 +220,8 @@ pub(crate) struct Session {
     may_have_state: bool,
     /// Whether the next request is the first one of another of the client's connections.
     is_renewed: bool,
+    /// Whether the client may know of a later schema than the connection does.
+    may_have_old_schema: bool,
     pub(super) client: Arc<Client>,
     _slot: OwnedSemaphorePermit,
 }
@@ -273,6 +278,7 @@ impl Session {
             counters,
             may_have_state: !settings.is_empty(),
             is_renewed: false,
+            may_have_old_schema: false,
             client: Arc::clone(client),
             _slot: slot,
         })
@@ -303,14 +309,6 @@ impl Session {
 
     pub(crate) fn can_look_new(&self) -> bool {
         !self.may_have_state && !self.in_transaction() && !self.is_transferring()
-    }
-
-    /// Removes what an earlier connection's ordinary statements have left.
-    fn reset(&self) -> rusqlite::Result<()> {
-        self.counters.reset(&self.connection);
-        // SQLite notices a new schema when a statement runs, but one may not compile with the old.
-        let probe = "SELECT 1 FROM main.sqlite_schema LIMIT 0";
-        self.connection.prepare(probe)?.exists([]).map(drop)
     }
 
     /// Stops charging the client for the last reply. Call this once the reply has been sent.
@@ -382,16 +380,16 @@ impl Session {
     pub(super) fn step(&mut self, admission: Admission) -> Option<Turn> {
         let _entered = self.context.enter();
         let is_refused = matches!(admission, Admission::Refused);
-        let lender = match admission {
-            Admission::Borrowed(lender) => Some(lender),
-            _ => None,
-        };
-        if let Admission::Granted(turn) = admission {
-            self.turn = Some(turn);
+        let is_borrowed = matches!(admission, Admission::Borrowed);
+        let mut reader = None;
+        match admission {
+            Admission::Granted(turn) => self.turn = Some(turn),
+            Admission::Queued(queued) => reader = Some(queued),
+            _ => {}
         }
         // Nothing has run yet, so the client can safely try in another session.
         if !self.has_run_statements()
-            && let Some(reason) = self.prepare_connection()
+            && let Some(reason) = self.prepare_connection(reader.is_none())
         {
             self.call.need = Need::Nothing;
             self.call.reply = Some(Reply::Ended(reason));
@@ -401,8 +399,11 @@ impl Session {
         let paced = self.context.pace.begin_step();
         let progress = match &request {
             _ if is_refused => Err(Failure::Locked),
-            Request::Execute { sql, parameters } if let Some(lender) = lender => {
-                self.try_briefly(sql, parameters, lender)
+            Request::Execute { sql, parameters } if is_borrowed => {
+                self.try_briefly(sql, parameters, Lender::Caller)
+            }
+            Request::Execute { sql, parameters } if let Some(reader) = &reader => {
+                Ok(self.try_on(reader, sql, parameters))
             }
             Request::Execute { sql, parameters } => self.execute(sql, parameters),
             Request::Script(sql) => self.script(sql),
@@ -423,12 +424,20 @@ impl Session {
     }
 
     /// Prepares the connection for a request. Returns why the session has to end, if it has to.
-    fn prepare_connection(&mut self) -> Option<String> {
-        let reason = self.database.end_reason();
-        if reason.is_none() && std::mem::take(&mut self.is_renewed) {
-            return self.reset().err().map(|error| error.to_string());
+    fn prepare_connection(&mut self, runs_here: bool) -> Option<String> {
+        if let Some(reason) = self.database.end_reason() {
+            return Some(reason);
         }
-        reason
+        if std::mem::take(&mut self.is_renewed) {
+            self.counters.reset(&self.connection);
+            self.may_have_old_schema = true;
+        }
+        // After a query on another connection, the client may know more than this one.
+        if std::mem::replace(&mut self.may_have_old_schema, !runs_here) && runs_here {
+            let refreshed = refresh_schema(&self.connection);
+            return refreshed.err().map(|error| error.to_string());
+        }
+        None
     }
 
     /// Decides what the request needs next, and builds its reply if it is over.
@@ -517,6 +526,34 @@ impl Session {
             return Ok(Progress::Paused(Need::Thread));
         }
         progress
+    }
+
+    /// Like [`Self::try_briefly`], on a queue's connection. Whatever does not succeed there starts
+    /// again on the session's own.
+    fn try_on(&mut self, reader: &Reader, sql: &str, parameters: &Parameters) -> Progress {
+        let mut slot = reader.connection.lock();
+        let limit = self.client.budget.limit();
+        let Ok(mut other) = slot.take().map_or_else(|| self.database.connect(limit), Ok) else {
+            return Progress::Paused(Need::Thread);
+        };
+        if supervise(&mut other, &self.supervision, &self.context.pace).is_err() {
+            return Progress::Paused(Need::Thread);
+        }
+        std::mem::swap(&mut self.connection, &mut other);
+        let progress = self.try_briefly(sql, parameters, Lender::Queue);
+        std::mem::swap(&mut self.connection, &mut other);
+        // SQLite compiles a statement again if the schema has changed, so look at its shape again.
+        let is_query = self.supervision.lock().shape == Shape::Query;
+        if progress.is_ok() || refresh_schema(&other).is_ok() {
+            *slot = Some(other);
+        }
+        if is_query && matches!(progress, Ok(Progress::Finished)) {
+            return Progress::Finished;
+        }
+        self.call.results.clear();
+        self.release_result();
+        *self.supervision.lock() = Supervision::default();
+        Progress::Paused(Need::Thread)
     }
 
     fn execute(&mut self, sql: &str, parameters: &Parameters) -> Result<Progress, Failure> {
@@ -678,6 +715,12 @@ impl Session {
             offset: 0,
         })
     }
+}
+
+/// SQLite notices a new schema when a statement runs, but one may not compile with the old.
+fn refresh_schema(connection: &Connection) -> rusqlite::Result<()> {
+    let probe = "SELECT 1 FROM main.sqlite_schema LIMIT 0";
+    connection.prepare(probe)?.exists([]).map(drop)
 }
 
 fn has_write_lock(connection: &Connection) -> bool {

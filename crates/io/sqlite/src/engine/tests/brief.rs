@@ -90,3 +90,55 @@ fn an_endless_query_does_not_hold_up_the_queue_of_its_pods_other_queries() {
     drop(running);
     endless.close();
 }
+
+#[test]
+fn a_query_in_a_queue_gives_what_its_own_connection_would() {
+    let node = Node::new();
+    let mut session = node.open();
+    session.share_reader_threads();
+    let mut ask = |sql| text(execute(&mut session, sql, &[]));
+    ask("CREATE TABLE t (a)");
+    ask("INSERT INTO t (rowid, a) VALUES (5, 1)");
+    assert_eq!(ask("SELECT a FROM t"), "1");
+    assert_eq!(ask("SELECT last_insert_rowid(), changes()"), "5 1");
+    assert_eq!(ask("SELECT b FROM t"), "error: no such column: b");
+
+    // Each of these statements fails to compile with the earlier schema.
+    run(&mut node.open(), "ALTER TABLE t ADD b");
+    assert_eq!(ask("SELECT a, b FROM t"), "1 Null");
+    assert_eq!(ask("INSERT INTO t VALUES (2, 3)"), "");
+    run(&mut node.open(), "ALTER TABLE t ADD c");
+    assert_eq!(
+        ask("SELECT * FROM t WHERE a = 2 UNION SELECT 2, 3, NULL"),
+        "2 3 Null"
+    );
+
+    for number in ["1", "2"] {
+        let view = format!("DROP VIEW IF EXISTS v; CREATE VIEW v AS SELECT {number}");
+        run(&mut node.open(), &view);
+        assert_eq!([(); 2].map(|()| ask("SELECT * FROM v")), [number; 2]);
+    }
+
+    ask("CREATE TEMP TABLE t (a)");
+    assert_eq!(ask("SELECT a FROM t"), "");
+}
+
+#[test]
+fn a_queue_serves_only_the_sessions_of_its_own_database() {
+    let node = Node::new();
+    let other: Arc<dyn FileSystem> = Arc::new(MemoryVolume::with_capacity(MIB));
+    let databases = [&node.volume, &other].map(|volume| node.databases.database(volume));
+    let client = node.client("pod");
+    let assign = |database| -> Vec<_> {
+        (0..1_000)
+            .map(|_| client.readers.assign(database))
+            .collect()
+    };
+    let [first, second] = databases.each_ref().map(assign);
+    assert!(first.iter().all(|reader| Arc::strong_count(reader) > 1));
+    assert!(
+        first
+            .iter()
+            .all(|reader| !second.iter().any(|it| Arc::ptr_eq(it, reader)))
+    );
+}
