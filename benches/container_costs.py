@@ -97,7 +97,8 @@ def cpu_seconds(member: int) -> list[float]:
 class Docker:
     """The peer. It restarts its containers, and gives them a network and a log as a node does."""
 
-    options = "--network peer --log-driver local --log-opt compress=false"
+    rotation = "--log-opt max-size=10m --log-opt max-file=2 --log-opt compress=false"
+    options = f"--network peer --log-driver local {rotation}"
     execute, logs, copy = "docker exec -i app-0", "docker logs app-0", "docker cp"
     top = "docker stats --no-stream"
     load = "docker load -i"
