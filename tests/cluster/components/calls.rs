@@ -585,6 +585,52 @@ async fn a_call_over_http_needs_the_verb_create_on_the_subresource_call_of_its_t
 }
 
 #[tokio::test(start_paused = true)]
+async fn bytes_cross_members_within_a_memory_limit_of_a_few_times_their_size() {
+    // `check` returns its input as text if that begins with `!`, and otherwise as bytes.
+    let library = br#"(component
+        (core module $m (memory (export "memory") 80)
+          (func (export "realloc") (param i32 i32 i32 i32) (result i32) (i32.const 16))
+          (func $echo (export "echo") (param i32 i32) (result i32)
+            (i32.store (i32.const 4) (local.get 0)) (i32.store (i32.const 8) (local.get 1)) (i32.const 4))
+          (func (export "check") (param i32 i32) (result i32)
+            (i32.store (i32.const 0) (i32.eq (i32.load8_u (local.get 0)) (i32.const 33)))
+            (drop (call $echo (local.get 0) (local.get 1))) (i32.const 0)))
+        (core instance $i (instantiate $m))
+        (alias core export $i "memory" (core memory $memory))
+        (alias core export $i "realloc" (core func $realloc))
+        (func (export "echo") (param "input" (list u8)) (result (list u8))
+          (canon lift (core func $i "echo") (memory $memory) (realloc $realloc)))
+        (func (export "check") (param "input" (list u8)) (result (result (list u8) (error string)))
+          (canon lift (core func $i "check") (memory $memory) (realloc $realloc))))"#;
+    let builder = Cluster::builder().members(3).clock(ClusterClock::Virtual);
+    let builder = builder.image("plugin", library.as_slice());
+    let cluster = builder.start().await.unwrap();
+    let large: &[u8] = vec![200; 4 << 20].leak();
+    for client in local_and_remote(&cluster, &[("memory", "16Mi")]).await {
+        for input in [large, b"", b"!no"] {
+            let echo = client.call(async move |mut store, instance| {
+                let echo = instance.get_typed_func::<_, (Vec<u8>,)>(&mut store, "echo")?;
+                echo.call_async(&mut store, (input,)).await
+            });
+            assert!(echo.await.unwrap().0 == input, "the echo differs");
+            let check = client.call(async move |mut store, instance| {
+                let check = instance
+                    .get_typed_func::<_, (Result<Vec<u8>, String>,)>(&mut store, "check")?;
+                check.call_async(&mut store, (input,)).await
+            });
+            let expected = match input {
+                b"!no" => Err("!no".to_owned()),
+                _ => Ok(input.to_vec()),
+            };
+            assert!(check.await.unwrap().0 == expected, "the result differs");
+        }
+        let wave = client.call_wave("check([7])").await.unwrap();
+        assert_eq!(wave.unwrap(), "ok([7])");
+    }
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_result_that_is_too_large_or_malformed_is_no_fault_of_the_caller() {
     let library = br#"(component
         (core module $m (memory (export "memory") 20)

@@ -5,6 +5,7 @@
 //! closure gets the pod's instance. On any other member it gets an instance of a stub component,
 //! whose functions send their arguments to the pod as a dynamic call.
 
+mod bytes;
 pub(crate) mod callee;
 pub(crate) mod library;
 pub(crate) mod run;

@@ -39,7 +39,7 @@ pub(crate) struct Export {
     /// The interface's full name; `None` for a function of the world itself.
     pub(crate) interface: Option<String>,
     pub(crate) name: String,
-    ty: ComponentFunc,
+    pub(crate) ty: ComponentFunc,
 }
 
 /// The exported functions of a component.

@@ -7,6 +7,7 @@ use wasmtime::component::{Val, wasm_wave};
 
 use crate::admission::NotAdmitted;
 use crate::admission::job::{Job, Output, ScopedJob};
+use crate::calls::bytes::Returns;
 use crate::calls::library::Library;
 use crate::calls::run::{self, Attempt, Refusal, Request};
 use crate::exports::error::{CallError, CallErrorKind, InFunction};
@@ -226,6 +227,7 @@ fn dynamic_job(exports: &Exports, invocation: Invocation) -> Result<Job, CallErr
     let (export, arguments) = exports.prepare(invocation)?;
     let interface = export.interface.clone();
     let name = export.name.clone();
+    let returns = Returns::of(&export.ty).filter(|_| !is_wave);
     // A placeholder, which wasmtime overwrites with the result.
     let mut results = vec![Val::Bool(false); usize::from(export.has_result())];
     Ok(Job::new(async move |mut store, instance| {
@@ -235,6 +237,11 @@ fn dynamic_job(exports: &Exports, invocation: Invocation) -> Result<Job, CallErr
         let function = index.and_then(|index| instance.get_func(&mut store, index));
         let function =
             function.ok_or_else(|| wasmtime::format_err!("the instance has no function {name}"))?;
+        if let (Some(returns), [Value::Bytes(bytes)]) = (returns, &arguments[..]) {
+            let called = returns.call(store, function, bytes.clone()).await;
+            let result = called.map_err(|error| error.context(InFunction(name)))?;
+            return Ok(DynamicOutput::Ok(Some(result)));
+        }
         let arguments: Vec<Val> = arguments.into_iter().map(Val::from).collect();
         // The arguments have been type-checked, so any error comes from the guest.
         let called = function

@@ -5,15 +5,18 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_os::task::spawn_blocking;
 use coracle_runtime::budget::{Owner, SpareMemory};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Component, InstancePre, Linker};
 use wasmtime::{Engine, OptLevel, Store};
 
 use crate::admission::job::{CallStore, Output, ScopedJob};
+use crate::calls::bytes::{Returned, Returns};
 use crate::compiler::proposals;
 use crate::compiler::proposals::Calls;
 use crate::exports::Signature;
@@ -25,6 +28,9 @@ use crate::wasi::panics;
 
 /// The maximum number of containers whose stubs are cached. The cache is cleared when it is full.
 const STUBS_MAX: usize = 256;
+
+const OTHER_RESULT: &str =
+    "the pod's function has a different result type than the bindings expect";
 
 /// A pod, and the container name that the caller gave, if any.
 pub type StubKey = (Uid, Option<String>);
@@ -95,6 +101,55 @@ fn no_memory(details: &str) -> CallError {
     CallError::new(CallErrorKind::Unavailable, message)
 }
 
+/// Sends the single call of a stub's instance to the pod, and waits for its result.
+async fn forward(
+    guest: &mut Guest,
+    function: String,
+    arguments: Vec<Value>,
+) -> wasmtime::Result<Option<Value>> {
+    let Some(forward) = guest.take_forward() else {
+        wasmtime::bail!(
+            "the pod runs on another member, where one closure may call only one function"
+        );
+    };
+    let (reply, result) = oneshot::channel();
+    let _ = forward.send((Invocation::Values(function, arguments), reply));
+    Ok(result.await?)
+}
+
+fn link_dynamic(linker: &mut Linker<Guest>, import: &str, name: String) -> wasmtime::Result<()> {
+    let mut root = linker.root();
+    root.func_new_async(import, move |mut store, _, arguments, results| {
+        let name = name.clone();
+        Box::new(async move {
+            let values = arguments.iter().cloned().map(Value::try_from);
+            let values = values.collect::<Result<_, _>>()?;
+            match (forward(store.data_mut(), name, values).await?, results) {
+                (Some(value), [slot]) => *slot = value.into(),
+                (None, []) => {}
+                _ => wasmtime::bail!(OTHER_RESULT),
+            }
+            Ok(())
+        })
+    })
+}
+
+fn link_typed<R: Returned>(
+    linker: &mut Linker<Guest>,
+    import: &str,
+    name: String,
+) -> wasmtime::Result<()> {
+    let mut root = linker.root();
+    root.func_wrap_async(import, move |mut store, (bytes,): (Bytes,)| {
+        let name = name.clone();
+        Box::new(async move {
+            let result = forward(store.data_mut(), name, vec![Value::Bytes(bytes)]).await?;
+            let result = result.and_then(R::from_value);
+            Ok((result.ok_or_else(|| wasmtime::Error::msg(OTHER_RESULT))?,))
+        })
+    })
+}
+
 impl Stub {
     fn compile(signature: Signature) -> wasmtime::Result<Self> {
         let mut config = proposals::config(Calls::Concurrent);
@@ -109,28 +164,23 @@ impl Stub {
             .memory_guard_size(0)
             .memory_init_cow(false);
         let engine = Engine::new(&config)?;
+        let component = Component::new(&engine, &signature.text)?;
+        let ty = component.component_type();
         let mut linker = Linker::<Guest>::new(&engine);
         for (at, function) in signature.functions.iter().cloned().enumerate() {
-            linker.root().func_new_async(&format!("f{at}"), move |mut store, _, arguments, results| {
-                let function = function.clone();
-                let forward = store.data_mut().take_forward();
-                Box::new(async move {
-                    let Some(forward) = forward else {
-                        wasmtime::bail!("the pod runs on another member, where one closure may call only one function");
-                    };
-                    let values = arguments.iter().cloned().map(Value::try_from).collect::<Result<_, _>>()?;
-                    let (reply, result) = oneshot::channel();
-                    let _ = forward.send((Invocation::Values(function, values), reply));
-                    match (result.await?, results) {
-                        (Some(value), [slot]) => *slot = value.into(),
-                        (None, []) => {}
-                        _ => wasmtime::bail!("the pod's function has a different result type than the bindings expect"),
-                    }
-                    Ok(())
-                })
-            })?;
+            let import = format!("f{at}");
+            let returns = match ty.get_import(&engine, &import).map(|import| import.ty) {
+                Some(ComponentItem::ComponentFunc(ty)) => Returns::of(&ty),
+                _ => None,
+            };
+            let link = match returns {
+                Some(Returns::Bytes) => link_typed::<Bytes>,
+                Some(Returns::BytesOrText) => link_typed::<Result<Bytes, String>>,
+                None => link_dynamic,
+            };
+            link(&mut linker, &import, function)?;
         }
-        let pre = linker.instantiate_pre(&Component::new(&engine, &signature.text)?)?;
+        let pre = linker.instantiate_pre(&component)?;
         Ok(Self { signature, pre })
     }
 
