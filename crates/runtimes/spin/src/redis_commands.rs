@@ -187,6 +187,8 @@ impl Client {
     /// Does the IO on the caller's task, because a task of its own would cost two thread switches
     /// for each command.
     async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, RedisError> {
+        // Discard what has arrived unasked, as after `SUBSCRIBE`, or it would pass for the response.
+        let _ = (&mut self.driver).now_or_never();
         let mut response = pin!(command.query_async(&mut self.connection));
         poll_fn(|cx| {
             let polled = response.as_mut().poll(cx);
