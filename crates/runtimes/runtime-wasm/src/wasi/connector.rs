@@ -74,9 +74,4 @@ impl Connector {
             .map_err(|error| HttpConnectError::from(OpenError::other(error.to_string())))?;
         Ok(dialed?)
     }
-
-    /// Runs a connection's own task on the node's I/O runtime, until the handle is dropped.
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
-        AbortOnDropHandle::new(self.0.io.spawn(task))
-    }
 }
