@@ -76,7 +76,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
             module: &guests.rust,
             instances: REUSED,
             requests_per_round: 10_000,
-            ratio_max: 1.1,
+            ratio_max: 0.9,
         },
         Row {
             language: "Python",
@@ -90,7 +90,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
             module: &guests.rust,
             instances: NEW,
             requests_per_round: 2_500,
-            ratio_max: 0.65,
+            ratio_max: 0.6,
         },
         Row {
             language: "Python",
