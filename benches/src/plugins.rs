@@ -9,8 +9,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use bytes::Bytes;
 use coracle::Cluster;
 use coracle::plugin::{Instances, Plugin, PluginBuilder};
+use coracle_disk::DataDirectory;
+use coracle_images::ImageStore;
 
 use self::filter::{Bare, Filter, Function, initialized};
 use crate::program::output;
@@ -48,17 +51,26 @@ pub async fn measure(
     Ok(())
 }
 
+/// Returns the initialized component, which a member stores encrypted.
+async fn snapshot_of(component: &[u8]) -> Result<Bytes> {
+    let directory = tempfile::tempdir()?;
+    let builder = Cluster::builder().data_dir(directory.path());
+    let cluster = builder.start().await?;
+    deploy(initialized(cluster.plugin("initialized").wasm(component))).await?;
+    cluster.shutdown().await?;
+    let store = ImageStore::of_member(&DataDirectory::open(directory.path(), None)?, None)?;
+    let snapshot = store.list().pop().context("the node has no image")?;
+    Ok(store.export(&snapshot)?)
+}
+
 async fn new_instances(report: &mut Report, component: &[u8]) -> Result<()> {
+    let bare = Bare::new(&snapshot_of(component).await?)?;
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder()
         .data_dir(directory.path())
         .start()
         .await?;
     let plugin = deploy(initialized(cluster.plugin("initialized").wasm(component))).await?;
-    // The snapshot is the node's only image so far.
-    let mut images = fs::read_dir(directory.path().join("wasm/images/blobs"))?;
-    let snapshot = images.next().context("the node has no image")??;
-    let bare = Bare::new(&fs::read(snapshot.path())?)?;
     let plain = deploy(cluster.plugin("plain").wasm(component)).await?;
 
     let mut own = Function::Transform.of_plugin(&plugin, 1_000);
