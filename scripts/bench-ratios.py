@@ -47,6 +47,7 @@ ROWS = [
     ("an initialized Rust plugin, new instance*", "bare wasmtime", "bench plugins-new", "1/Rust, initialized.*?beside that#"),
     ("a Rust plugin, reused instance*", "bare wasmtime", "bench plugins-reused", "1/Rust, a reused.*?beside that#"),
     ("a Python plugin, reused instance*", "bare wasmtime", "bench plugins-reused", "1/reused instance: Transform.*?beside that#"),
+    ("deploying a plugin in a debug host, with the guide's profile*", "its first table alone", "benches/debug_host.py", "1/until optimized.*?ratio#"),
     ("requests through a Service's port", "HAProxy", "bench network-proxy", "32 connections: HAProxy.*?beside HAProxy#"),
     ("new connections to a Service's port", "HAProxy", "bench network-proxy", "8 at a time: HAProxy.*?beside HAProxy#"),
     ("Redis requests between containers*", "Docker Compose", "bench containers-neighbors", "1/Redis request between containers.*?ratio#"),
