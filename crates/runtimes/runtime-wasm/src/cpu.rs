@@ -10,6 +10,7 @@ pub(crate) mod shutdown;
 pub(crate) mod slices;
 pub(crate) mod spinning;
 pub(crate) mod thread_time;
+pub(crate) mod ticker;
 pub(crate) mod virtual_core;
 pub(crate) mod virtual_pod;
 pub(crate) mod wakes;

@@ -27,7 +27,7 @@ impl Compiled {
     pub(crate) fn profiler(&self, name: &str) -> wasmtime::Result<wasmtime::GuestProfiler> {
         use wasmtime::GuestProfiler;
 
-        use crate::cpu::slices::TICK;
+        use crate::cpu::ticker::TICK;
 
         match self {
             Self::Module(module) => {

@@ -44,7 +44,8 @@ mod tests {
 
     use super::*;
     use crate::cpu::account::{Account, PodAccount};
-    use crate::cpu::slices::{self, Sliced, Ticker};
+    use crate::cpu::slices::{self, Sliced};
+    use crate::cpu::ticker::Ticker;
     use crate::memory::NodeMemory;
 
     #[tokio::test]

@@ -494,7 +494,7 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn a_guest_that_counts_fuel_gets_a_pool_and_no_concurrency_that_it_does_not_need() {
-        let slicing = Slicing::Ticks(crate::cpu::slices::Ticker::start(1).unwrap());
+        let slicing = Slicing::Ticks(crate::cpu::ticker::Ticker::start(1).unwrap());
         let flavor = engines(1, slicing.clone())
             .flavor(Metering::On, Calls::Single)
             .unwrap();

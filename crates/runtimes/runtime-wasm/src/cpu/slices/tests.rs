@@ -1,8 +1,9 @@
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use coracle_runtime::Limits;
 
 use super::*;
+use crate::cpu::ticker::SPINNING_PER_CPU;
 use crate::cpu::wakes::TrackingWaker;
 use crate::http::exchange::RequestBody;
 use crate::http::reuse::{Dispatcher, Tracked};
