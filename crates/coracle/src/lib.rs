@@ -16,10 +16,20 @@
 //! debug = false
 //! debug-assertions = false
 //! incremental = false
+//!
+//! [profile.dev.package]
+//! cranelift-assembler-x64.opt-level = 2
+//! cranelift-codegen.opt-level = 2
+//! cranelift-frontend.opt-level = 2
+//! regalloc2.opt-level = 2
+//! wasmparser.opt-level = 2
+//! wasmtime-internal-cranelift.opt-level = 2
+//! winch-codegen.opt-level = 2
 //! ```
 //!
-//! The profile saves gigabytes of disk and most of the time of linking. It only affects
-//! dependencies, so your own code keeps its debug information.
+//! The profile's first table saves gigabytes of disk and most of the time of linking. The second
+//! optimizes wasmtime's compilers, so that plugins deploy quickly in a debug build. Both affect
+//! only dependencies, so your own code keeps its debug information.
 //!
 //! # A plugin
 //!
