@@ -7,6 +7,7 @@ use crate::tests;
 
 tests! {
     a_long_line_of_a_log_keeps_its_characters_and_its_end: [Docker],
+    a_job_that_writes_at_full_speed_delivers_every_byte: [Docker],
     a_jobs_output_gets_no_newline_after_a_long_unfinished_line: [Docker],
     a_claim_gets_the_pods_group: [Docker],
     a_token_belongs_to_the_pods_only_user: [Docker, Namespaces],
@@ -791,6 +792,14 @@ fn a_jobs_output_gets_no_newline_after_a_long_unfinished_line() {
     let line = ["run", IMAGE, "--job", "--", "sh", "-c", &script];
     let output = cluster.coracle(&line).ok();
     assert!(output == text, "{} bytes arrived", output.len());
+}
+
+fn a_job_that_writes_at_full_speed_delivers_every_byte() {
+    let docker = Docker::new();
+    let cluster = up(&docker, true);
+    let script = "yes $(printf %0999d 0) | head -n 60000 >/tmp/lines; cat /tmp/lines";
+    let line = ["run", IMAGE, "--job", "--", "sh", "-c", script];
+    assert_eq!(cluster.coracle(&line).ok().len(), 60_000_000);
 }
 
 fn a_long_line_of_a_log_keeps_its_characters_and_its_end() {

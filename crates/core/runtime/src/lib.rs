@@ -750,6 +750,14 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// incomplete.
     fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]);
 
+    /// Reports that some of a container's output before this time may never reach the host.
+    fn log_lost(&self, container: &ContainerId, before: Timestamp);
+
+    /// Whether a client must get all output of a pod's containers.
+    fn awaits_log_reader(&self, _pod: &Uid) -> bool {
+        false
+    }
+
     /// Whether a client that must get all of a container's output has room for more. Otherwise,
     /// this wakes `waker` later, and a runtime that can should make the container wait until then.
     fn has_log_room(&self, _container: &ContainerId, _waker: &std::task::Waker) -> bool {

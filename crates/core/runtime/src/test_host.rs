@@ -31,6 +31,8 @@ pub trait TestHost: fmt::Debug + Send + Sync {
         self.log(container, stream, bytes);
     }
 
+    fn log_lost(&self, _container: &ContainerId, _before: Timestamp) {}
+
     fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
         let _ = (container, stream);
         None
@@ -136,6 +138,10 @@ impl<T: TestHost> RuntimeHost for T {
 
     fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]) {
         TestHost::log_at(self, container, stream, at, bytes);
+    }
+
+    fn log_lost(&self, container: &ContainerId, before: Timestamp) {
+        TestHost::log_lost(self, container, before);
     }
 
     fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {

@@ -74,6 +74,8 @@ struct InstanceLog {
     first: u64,
     /// The bytes of all lines without their prefixes, including the dropped lines.
     output_bytes: u64,
+    /// How often the runtime has reported lost output.
+    losses: u64,
     /// `Some` if the pod awaits a client for its output.
     unread: Option<Arc<Unread>>,
     followers: Vec<Weak<Mutex<Backlog>>>,
@@ -216,6 +218,10 @@ impl LogStore {
         }
     }
 
+    pub(crate) fn awaits_reader(&self, pod: &Uid) -> bool {
+        self.awaiting.lock().contains_key(pod)
+    }
+
     fn new_queues(&self, pod: &Uid) -> Option<Arc<Unread>> {
         let runtime = self.awaiting.lock().get(pod)?.clone();
         let unread = Arc::new(Unread::new(Arc::clone(&self.unread_bytes)));
@@ -345,6 +351,20 @@ impl LogStore {
             log.is_batching = false;
             self.publish(&id, log);
         }
+    }
+
+    /// See [`coracle_runtime::RuntimeHost::log_lost`]. The followers fail, and the log keeps only
+    /// the lines after the gap.
+    pub(crate) fn lost(&self, id: &ContainerId, before: Timestamp) {
+        self.change(id, |log| {
+            log.losses += 1;
+            while log.lines.len() > 1 && log.lines[0].at < before {
+                log.drop_oldest();
+            }
+            // The file is written anew, without those lines.
+            log.written = usize::MAX;
+            log.saved = log.saved.map(|_| (0, false));
+        });
     }
 
     /// Handles a runtime's report of an exit.
@@ -514,6 +534,7 @@ impl Default for InstanceLog {
             bytes: 0,
             first: 0,
             output_bytes: 0,
+            losses: 0,
             unread: None,
             followers: Vec::new(),
             unfinished: BTreeMap::new(),
@@ -598,15 +619,17 @@ impl InstanceLog {
         self.bytes += HEAD_BYTES + line.text.len();
         self.lines.push_back(line);
         while self.bytes > INSTANCE_BYTES_MAX {
-            let Some(oldest) = self.lines.pop_front() else {
-                break;
-            };
-            self.bytes -= HEAD_BYTES + oldest.text.len();
-            for follower in self.followers.iter().filter_map(Weak::upgrade) {
-                follower.lock().offer(self.first, &oldest);
-            }
-            self.first += 1;
+            self.drop_oldest();
         }
+    }
+
+    fn drop_oldest(&mut self) {
+        let oldest = self.lines.pop_front().expect("the log has lines");
+        self.bytes -= HEAD_BYTES + oldest.text.len();
+        for follower in self.followers.iter().filter_map(Weak::upgrade) {
+            follower.lock().offer(self.first, &oldest);
+        }
+        self.first += 1;
     }
 
     /// Returns the total number of lines, including dropped ones.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bollard::Docker;
 use coracle_api::Uid;
+use coracle_base::Timestamp;
 use coracle_runtime::{
     Connecting, ContainerId, Destination, LogStream, OpenError, Resolving, RuntimeEvent, TestHost,
 };
@@ -107,6 +108,7 @@ async fn serve(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, answers: 
 pub(crate) struct FakeHost {
     /// Standard output, then standard error.
     pub(crate) logs: Mutex<[String; 2]>,
+    pub(crate) lost_before: Mutex<Option<Timestamp>>,
 }
 
 impl TestHost for FakeHost {
@@ -114,6 +116,10 @@ impl TestHost for FakeHost {
 
     fn log(&self, _container: &ContainerId, stream: LogStream, bytes: &[u8]) {
         self.logs.lock().unwrap()[stream as usize].push_str(&String::from_utf8_lossy(bytes));
+    }
+
+    fn log_lost(&self, _container: &ContainerId, before: Timestamp) {
+        *self.lost_before.lock().unwrap() = Some(before);
     }
 
     fn connect(&self, _from: &Uid, to: Destination) -> Connecting {

@@ -680,9 +680,13 @@ impl PodWorker {
         body.host_config.get_or_insert_default().cgroup_parent = parent;
         body.host_config.get_or_insert_default().devices = Some(devices);
         options::unset_variables(&extras, &spec, &mut body);
-        if self.shared.engine.is_podman() {
-            create::adapt_to_podman(body.host_config.get_or_insert_default());
-        }
+        let log_file_bytes = if self.shared.host.awaits_log_reader(&self.uid) {
+            logs::rotation::AWAITED_FILE_BYTES
+        } else {
+            logs::rotation::FILE_BYTES
+        };
+        let log = create::log(&self.shared.engine, &spec, log_file_bytes);
+        body.host_config.get_or_insert_default().log_config = Some(log);
         if mounts_replicated {
             let container_labels = body.labels.get_or_insert_default();
             container_labels.insert(labels::REPLICATED.into(), "true".into());
@@ -720,6 +724,7 @@ impl PodWorker {
             spec.id,
             Tracked {
                 tty: spec.terminal.tty,
+                log_file_bytes,
                 ..tracked
             },
         );

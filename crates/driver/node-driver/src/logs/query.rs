@@ -60,6 +60,8 @@ pub struct Reader {
     /// Takes the place of the log's lines for the client that a pod awaits.
     queue: Option<super::unread::QueueReader>,
     output_bytes: u64,
+    /// The losses that precede what it reads.
+    losses: u64,
 }
 
 impl LogQuery {
@@ -100,6 +102,7 @@ impl LogStore {
         let output_bytes = log.output_bytes;
         let awaited = log.unread.as_ref().zip(whole_stream(&query.options));
         let queue = awaited.and_then(|(unread, stream)| unread.claim(stream));
+        let losses = if queue.is_some() { 0 } else { log.losses };
         let backlog = Backlog::new(next, Arc::clone(&logs.backlog_bytes));
         let backlog = Arc::new(Mutex::new(backlog));
         if query.options.follow && queue.is_none() {
@@ -120,6 +123,7 @@ impl LogStore {
             done: false,
             queue,
             output_bytes,
+            losses,
         })
     }
 }
@@ -223,6 +227,9 @@ impl Reader {
 
     /// Takes output that is available now. It is empty only if there is none.
     fn take(&mut self) -> Result<Bytes, MissedLines> {
+        if self.query.options.follow && self.has_lost_output() {
+            return Err(MissedLines);
+        }
         if let Some(queue) = &self.queue {
             return Ok(queue.take());
         }
@@ -238,6 +245,12 @@ impl Reader {
             *left -= out.len() as u64;
         }
         Ok(out.freeze())
+    }
+
+    fn has_lost_output(&self) -> bool {
+        let shared = self.logs.instances(&self.query.pod, &self.query.container);
+        let losses = shared.and_then(|shared| Some(shared.lock().get(&self.number)?.losses));
+        losses.is_some_and(|losses| losses > self.losses)
     }
 
     fn write_lines(&mut self, out: &mut BytesMut) -> Result<(), MissedLines> {

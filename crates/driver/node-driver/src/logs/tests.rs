@@ -208,6 +208,31 @@ async fn the_first_failure_and_the_last_five_instances_are_kept() {
 }
 
 #[tokio::test]
+async fn lost_output_fails_the_followers_and_leaves_no_gap_in_the_log_or_its_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let logs = SharedLogs::default();
+    logs.persist_in(directory.path()).unwrap();
+    let follow = || {
+        let options = LogOptions {
+            follow: true,
+            ..LogOptions::default()
+        };
+        let query = LogQuery::new(&Uid::from("uid"), "web", options).unwrap();
+        LogStore::read(&logs, query, Now::default()).unwrap()
+    };
+    logs.append(&id(0), LogStream::Stdout, b"1\n", at(1));
+    let mut follower = follow();
+    assert_eq!(follower.next().await.unwrap().unwrap(), "1\n");
+    logs.append(&id(0), LogStream::Stdout, b"8\n9\n", at(8));
+    logs.lost(&id(0), at(5));
+
+    assert_eq!(follower.next().await, Some(Err(MissedLines)));
+    assert_eq!(follow().next().await.unwrap().unwrap(), "8\n9\n");
+    let saved = load_instance(&path(directory.path(), &id(0))).unwrap();
+    assert_eq!(saved.count(), 2);
+}
+
+#[tokio::test]
 async fn a_follower_waits_for_the_first_output() {
     let logs = SharedLogs::default();
     logs.started(&id(0));

@@ -168,6 +168,14 @@ impl RuntimeHost for Host {
         self.logs.append_batched(container, stream, bytes, at);
     }
 
+    fn log_lost(&self, container: &ContainerId, before: Timestamp) {
+        self.logs.lost(container, before);
+    }
+
+    fn awaits_log_reader(&self, pod: &Uid) -> bool {
+        self.logs.awaits_reader(pod)
+    }
+
     fn has_log_room(&self, container: &ContainerId, waker: &std::task::Waker) -> bool {
         self.logs.has_room(container, waker)
     }

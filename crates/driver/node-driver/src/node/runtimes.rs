@@ -123,6 +123,14 @@ impl RuntimeHost for Part {
         self.host.log_at(container, stream, at, bytes);
     }
 
+    fn log_lost(&self, container: &ContainerId, before: Timestamp) {
+        self.host.log_lost(container, before);
+    }
+
+    fn awaits_log_reader(&self, pod: &Uid) -> bool {
+        self.host.awaits_log_reader(pod)
+    }
+
     fn has_log_room(&self, container: &ContainerId, waker: &std::task::Waker) -> bool {
         self.host.has_log_room(container, waker)
     }

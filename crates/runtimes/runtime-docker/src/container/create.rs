@@ -11,15 +11,14 @@ use coracle_runtime::{ContainerSpec, Limits, Profile, Propagation, Sandbox, Secu
 use sha2::{Digest as _, Sha256};
 
 use crate::cgroup::{CPU_PERIOD, cpu_quota};
+use crate::container::logs::rotation;
+use crate::engine::Engine;
 use crate::engine::containers::at_address;
 use crate::error::DockerError;
 use crate::options::DockerOptions;
 use crate::volume::Mounted;
 use crate::{labels, sandbox_image};
 
-/// The rotation settings of Docker's own container log, which buffers output until it is read.
-const LOG_FILE_SIZE: &str = "10m";
-const LOG_FILES: &str = "2";
 /// The kubelet's OOM score for sandboxes, so that the pod's other containers are killed first.
 const SANDBOX_OOM_SCORE: i64 = -998;
 /// The minimum CPU shares that Docker accepts.
@@ -234,11 +233,6 @@ fn host_config(
         (false, true) => Some(of_sandbox()),
         (false, false) => None,
     };
-    let log = [
-        ("max-size", LOG_FILE_SIZE),
-        ("max-file", LOG_FILES),
-        ("compress", "false"),
-    ];
     let capability = |name: &String| name.trim_start_matches("CAP_").to_owned();
     let mut config = HostConfig {
         network_mode: Some(of_sandbox()),
@@ -263,22 +257,6 @@ fn host_config(
         ),
         readonly_rootfs: Some(security.read_only_root),
         security_opt: Some(security_options(security)?),
-        log_config: Some(HostConfigLogConfig {
-            // `json-file` corrupts a character that straddles its 16 KiB split, so prefer `local`.
-            // A terminal's log has no frames, however, and needs the newlines that `local` loses.
-            typ: Some(
-                if spec.terminal.tty {
-                    "json-file"
-                } else {
-                    "local"
-                }
-                .into(),
-            ),
-            config: Some(
-                log.map(|(name, value)| (name.to_owned(), value.to_owned()))
-                    .into(),
-            ),
-        }),
         ..HostConfig::default()
     };
     if security.unmasked {
@@ -290,12 +268,26 @@ fn host_config(
     Ok(config)
 }
 
-/// Replaces the settings of a pod's container that Podman rejects.
-pub(crate) fn adapt_to_podman(config: &mut HostConfig) {
-    config.log_config = Some(HostConfigLogConfig {
-        typ: Some("k8s-file".into()),
-        config: Some([("max-size".to_owned(), LOG_FILE_SIZE.to_owned())].into()),
-    });
+/// Configures the Engine's own log of a container, which buffers output until it is read.
+pub(crate) fn log(engine: &Engine, spec: &ContainerSpec, file_bytes: u64) -> HostConfigLogConfig {
+    let mut config = HashMap::from([("max-size".to_owned(), file_bytes.to_string())]);
+    let driver = if engine.is_podman() {
+        "k8s-file"
+    } else {
+        config.insert("max-file".into(), rotation::FILES.to_string());
+        config.insert("compress".into(), "false".into());
+        // `json-file` corrupts a character that straddles its 16 KiB split, so prefer `local`. A
+        // terminal's log has no frames, however, and needs the newlines that `local` loses.
+        if spec.terminal.tty {
+            "json-file"
+        } else {
+            "local"
+        }
+    };
+    HostConfigLogConfig {
+        typ: Some(driver.into()),
+        config: Some(config),
+    }
 }
 
 /// Translates `resources` into the container's cgroup settings.

@@ -17,10 +17,12 @@ use coracle_base::Timestamp;
 use coracle_runtime::{ContainerId, LogStream};
 use futures_util::StreamExt as _;
 
+use self::rotation::Rotation;
 use crate::engine::{is_conflict, is_missing, pause};
 use crate::shared::{Shared, State, Tracked};
 
 mod chunks;
+pub(crate) mod rotation;
 
 /// The initial and maximum idle time before the reader checks for missed output. An Engine that
 /// rotates its log under load may permanently lose its follower (seen with 20.10).
@@ -49,7 +51,7 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
     coracle_os::task::spawn(async move {
         let cursors = [LogStream::Stdout, LogStream::Stderr]
             .map(|output| shared.host.logged_until(&id, output));
-        let mut reader = Reader::new(cursors, tracked.tty);
+        let mut reader = Reader::new(cursors, tracked.tty, tracked.log_file_bytes);
         let mut follows = true;
         loop {
             match reader.read(&shared, &id, &tracked, follows).await {
@@ -58,6 +60,7 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
                 Remaining::Nothing => break,
             }
         }
+        reader.report_loss(&shared, &id, &tracked).await;
         tracked.reading.send_replace(true);
     });
 }
@@ -81,6 +84,7 @@ struct Reader {
     tty: bool,
     /// The number of failed reads since output last arrived.
     failures: u32,
+    rotation: Rotation,
 }
 
 /// How much of one stream the host has received.
@@ -152,8 +156,9 @@ fn digest(text: &[u8]) -> u64 {
 
 impl Reader {
     /// Creates a reader for a host that already has stdout and stderr up to the given times.
-    fn new(until: [Option<Timestamp>; 2], tty: bool) -> Self {
+    fn new(until: [Option<Timestamp>; 2], tty: bool, file_bytes: u64) -> Self {
         Self {
+            rotation: Rotation::new(file_bytes, until.into_iter().max().flatten()),
             cursors: until.map(|until| Cursor {
                 until,
                 ..Cursor::default()
@@ -183,6 +188,7 @@ impl Reader {
         let mut idle_timeout = IDLE_TIMEOUT.1;
         loop {
             let Ok(next) = tokio::time::timeout(idle_timeout, stream.next()).await else {
+                self.report_loss(shared, id, tracked).await;
                 if !follows || self.is_behind(&client, docker).await {
                     return Remaining::More;
                 }
@@ -243,7 +249,22 @@ impl Reader {
                 cursor.may_lack_newline = is_last && !text.ends_with(b"\n");
                 cursor.advance(at, text);
                 shared.host.log_at(id, output, at, text);
+                if self.rotation.advance(at, text) {
+                    self.report_loss(shared, id, tracked).await;
+                }
             }
+        }
+    }
+
+    /// Tells the host if Docker may have deleted output before it was read.
+    async fn report_loss(&mut self, shared: &Shared, id: &ContainerId, tracked: &Tracked) {
+        // Podman empties its only file, so its oldest chunk proves nothing.
+        if shared.engine.is_podman() {
+            return;
+        }
+        let socket = &shared.options.socket;
+        if let Some(before) = self.rotation.check(socket, &tracked.docker, self.tty).await {
+            shared.host.log_lost(id, before);
         }
     }
 

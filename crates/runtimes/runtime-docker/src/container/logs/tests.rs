@@ -26,6 +26,12 @@ const ENDED: &[u8] = br#"{"Id":"docker-id","State":{"Running":false}}"#;
 /// Returns the host's log of an exited container, once the runtime reports that it has read
 /// everything.
 async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
+    let host = read_into_host(engine, tty).await;
+    assert_eq!(*host.lost_before.lock().unwrap(), None);
+    host.logs.lock().unwrap().clone()
+}
+
+async fn read_into_host(engine: &FakeEngine, tty: bool) -> Arc<FakeHost> {
     let directory = tempfile::tempdir().unwrap();
     let host = Arc::new(FakeHost::default());
     let mut options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
@@ -52,7 +58,7 @@ async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
     )
     .await;
     drained.expect("the log is read to its end").unwrap();
-    host.logs.lock().unwrap().clone()
+    host
 }
 
 #[tokio::test]
@@ -132,6 +138,38 @@ async fn lines_that_are_sent_again_after_a_rotation_are_logged_once() {
     assert_eq!(follow_numbers(5_000, &[1, 2, 2, 3]).await, "1 2 3 ");
 }
 
+/// Follows lines of 10 KiB, of which a file holds about 1,000. Line N was written N milliseconds after
+/// `start`. Returns what the host learns of a loss.
+async fn loss(start: i64, followed: Vec<i64>, oldest: i64) -> Option<Timestamp> {
+    let text = format!("{:10239}\n", "");
+    let line = move |number: i64| frame(1, start + number, &text);
+    let sent: Vec<u8> = followed.into_iter().flat_map(&line).collect();
+    let engine = FakeEngine::new(move |request| match request {
+        request if request.starts_with(FOLLOWING) => (200, sent.clone()),
+        request if request.contains("since=0&") => (200, line(oldest)),
+        request if request.starts_with("GET /containers/docker-id/logs") => (200, Vec::new()),
+        "GET /containers/docker-id/json" => (200, ENDED.to_vec()),
+        _ => (404, Vec::new()),
+    });
+    let host = read_into_host(&engine, false).await;
+    *host.lost_before.lock().unwrap()
+}
+
+#[tokio::test]
+async fn a_file_that_the_follower_has_skipped_is_reported() {
+    let start = 4_102_444_800_000;
+    assert_eq!(loss(start, (0..1_500).collect(), 0).await, None);
+    let with_gap = (0..1_000).chain(2_000..2_010).collect();
+    let lost = loss(start, with_gap, 1_000).await;
+    assert_eq!(lost, Some(at(start / 1_000 + 1)));
+}
+
+#[tokio::test]
+async fn a_follower_that_finds_a_whole_file_may_have_missed_the_first() {
+    assert_eq!(loss(5_000, (0..900).collect(), 0).await, None);
+    assert_eq!(loss(5_000, (0..1_100).collect(), 0).await, Some(at(5)));
+}
+
 #[tokio::test]
 async fn no_line_is_lost_when_the_clock_is_set_back() {
     let year_2100 = 4_102_444_800_000;
@@ -185,7 +223,7 @@ fn after_a_reconnect_only_unread_chunks_are_delivered() {
 
 #[test]
 fn reading_resumes_shortly_before_the_last_chunk_or_at_an_unfinished_line() {
-    let mut reader = Reader::new([None; 2], false);
+    let mut reader = Reader::new([None; 2], false, rotation::FILE_BYTES);
     assert_eq!(reader.since(), 0);
     reader.cursors[0].advance(at(50), b"the beginning");
     reader.cursors[1].advance(at(100), b"whole\n");
