@@ -38,10 +38,14 @@ impl From<String> for WireError {
 /// `(version, value)`.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     // Measure first, because a growing buffer would copy large values repeatedly.
-    let size = postcard::serialized_size(value);
-    let mut bytes = Vec::with_capacity(size.expect(ENCODABLE));
+    let mut bytes = Vec::with_capacity(size(value));
     append(&mut bytes, value);
     bytes
+}
+
+/// Returns the length of a value's encoding.
+pub fn size(value: &impl Serialize) -> usize {
+    postcard::serialized_size(value).expect(ENCODABLE)
 }
 
 /// Appends an encoded value.

@@ -324,8 +324,10 @@ impl Exports {
     }
 }
 
-/// The memory and allocator of a stub. A stub instance serves one call, so the allocator never
-/// frees.
+/// The function of a stub that frees all of its allocations, and returns its number of pages.
+pub(crate) const STUB_RESET: &str = "coracle:stub/reset";
+
+/// The memory and allocator of a stub, which frees only between calls.
 const ALLOCATOR: &str = r#"
 (core module $heap
   (memory (export "memory") 1)
@@ -335,7 +337,8 @@ const ALLOCATOR: &str = r#"
     (global.set $next (i32.and (i32.add (i32.add (local.get $new) (local.get $size)) (i32.const 7)) (i32.const -8)))
     (drop (memory.grow (i32.sub (i32.add (i32.shr_u (global.get $next) (i32.const 16)) (i32.const 1)) (memory.size))))
     (memory.copy (local.get $new) (local.get $old) (select (local.get $had) (local.get $size) (i32.lt_u (local.get $had) (local.get $size))))
-    (local.get $new)))
+    (local.get $new))
+  (func (export "reset") (result i32) (global.set $next (i32.const 8)) (memory.size)))
 (core instance $heap (instantiate $heap))
 (alias core export $heap "memory" (core memory $memory))
 (alias core export $heap "realloc" (core func $realloc))
@@ -441,6 +444,7 @@ impl StubText {
             r#"(component {} {ALLOCATOR} {lowered}
             (core module $main (import "" "realloc" (func $realloc (param i32 i32 i32 i32) (result i32))) {imports} {bodies})
             (core instance $main (instantiate $main (with "" (instance (export "realloc" (func $realloc)) {given}))))
+            (func (export "{STUB_RESET}") (result u32) (canon lift (core func $heap "reset")))
             {lifted})"#,
             self.types
         ))

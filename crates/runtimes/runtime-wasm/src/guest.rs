@@ -65,7 +65,7 @@ pub struct Guest {
 )]
 enum Kind {
     Pod(PodGuest),
-    /// An instance of a stub, with the channel for its single call.
+    /// An instance of a stub, with the channel for the single call of its closure.
     Stub(Option<oneshot::Sender<Forwarded>>),
 }
 
@@ -283,8 +283,8 @@ impl Guest {
         Self::new(Kind::Pod(guest))
     }
 
-    pub(crate) fn stub(forward: oneshot::Sender<Forwarded>) -> Self {
-        Self::new(Kind::Stub(Some(forward)))
+    pub(crate) fn stub() -> Self {
+        Self::new(Kind::Stub(None))
     }
 
     /// Sets the call that a pod's instance handles from now on.
@@ -298,6 +298,11 @@ impl Guest {
 
     pub(crate) fn is_stub(&self) -> bool {
         matches!(self.kind, Kind::Stub(_))
+    }
+
+    /// Gives a stub the channel for its next call.
+    pub(crate) fn set_forward(&mut self, forward: oneshot::Sender<Forwarded>) {
+        self.kind = Kind::Stub(Some(forward));
     }
 
     /// Takes a stub's channel. Only the first call gets it.

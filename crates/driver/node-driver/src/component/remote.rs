@@ -158,7 +158,7 @@ pub(super) async fn signature<T>(attempts: &Attempts<'_>) -> Result<Signature, A
 pub(super) async fn call(attempts: &Attempts<'_>, invocation: &Invocation) -> Outcome {
     let outcome = match attempts.local_library() {
         Some(Ok(library)) => {
-            let bytes = wire::encode(invocation).len();
+            let bytes = wire::size(invocation);
             Ok(library
                 .invoke(invocation.clone(), attempts.options(), bytes)
                 .await)

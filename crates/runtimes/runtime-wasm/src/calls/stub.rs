@@ -1,9 +1,11 @@
 //! A local proxy for a component that runs on another member. The bindings from `bindgen!` can
 //! only call an instance, so a remote call needs one too.
 
+mod idle;
+
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use coracle_api::Uid;
@@ -15,6 +17,7 @@ use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Component, InstancePre, Linker};
 use wasmtime::{Engine, OptLevel, Store};
 
+use self::idle::{IdleInstances, StubInstance};
 use crate::admission::job::{CallStore, Output, ScopedJob};
 use crate::calls::bytes::{Returned, Returns};
 use crate::compiler::proposals;
@@ -43,6 +46,8 @@ pub struct Stubs(Mutex<BTreeMap<StubKey, Arc<Stub>>>);
 pub struct Stub {
     signature: Signature,
     pre: InstancePre<Guest>,
+    /// The owner of the first call borrows their memory.
+    idle: OnceLock<Arc<IdleInstances>>,
 }
 
 impl fmt::Debug for Stub {
@@ -156,8 +161,8 @@ impl Stub {
         config
             .cranelift_opt_level(OptLevel::None)
             .parallel_compilation(false);
-        // Each call maps a new memory, and the default reservation of 4 GiB of address space would
-        // limit the number of concurrent calls.
+        // The default reservation of 4 GiB of address space would limit the number of concurrent
+        // calls.
         config
             .memory_reservation(0)
             .memory_reservation_for_growth(1 << 20)
@@ -181,10 +186,21 @@ impl Stub {
             link(&mut linker, &import, function)?;
         }
         let pre = linker.instantiate_pre(&component)?;
-        Ok(Self { signature, pre })
+        Ok(Self {
+            signature,
+            pre,
+            idle: OnceLock::new(),
+        })
     }
 
-    /// Runs a typed call against a new stub instance. When the closure calls a function, `send`
+    async fn instantiate(&self) -> wasmtime::Result<StubInstance> {
+        let mut store = Store::new(self.pre.engine(), Guest::stub());
+        let instance = self.pre.instantiate_async(&mut store).await?;
+        let store = Arc::new(tokio::sync::Mutex::new(store));
+        Ok(StubInstance { store, instance })
+    }
+
+    /// Runs a typed call against an instance of the stub. When the closure calls a function, `send`
     /// delivers that call to the pod. `owner` borrows the memory for its arguments.
     ///
     /// # Errors
@@ -201,18 +217,21 @@ impl Stub {
         F: Future<Output = Result<Metered<Option<Value>>, CallError>>,
     {
         let (forward, forwarded) = oneshot::channel();
+        let idle = self.idle.get_or_init(|| IdleInstances::new(spare, owner));
         let mut closure = std::pin::pin!(panics::caught(async {
-            let mut store = Store::new(self.pre.engine(), Guest::stub(forward));
+            let stub = match idle.take() {
+                Some(stub) => stub,
+                None => self.instantiate().await?,
+            };
+            let mut store = Arc::clone(&stub.store).lock_owned().await;
+            store.data_mut().set_forward(forward);
             // The size of the arguments shows only once they have been copied, and then cloned.
             let room = UNBORROWED_BYTES_MAX.max(spare.available(owner) / 2);
             store.set_hostcall_fuel(usize::try_from(room).unwrap_or(usize::MAX));
-            let instance = self.pre.instantiate_async(&mut store).await?;
-            (job.0)(
-                CallStore(Arc::new(tokio::sync::Mutex::new(store)).lock_owned().await),
-                instance,
-            )
-            .await
+            let output = (job.0)(CallStore(store), stub.instance).await?;
+            Ok((output, stub))
         }));
+        let mut has_returned = false;
         let mut usage = CallUsage::default();
         let carried = async {
             let Ok((invocation, reply)) = forwarded.await else {
@@ -223,7 +242,7 @@ impl Stub {
             let _arguments = borrowed.map_err(|exhausted| no_memory(&format!(": {exhausted}")))?;
             let result = send(invocation).await?;
             usage = result.usage;
-            let _ = reply.send(result.value);
+            has_returned = reply.send(result.value).is_ok();
             Ok::<(), CallError>(())
         };
         let outcome = tokio::select! {
@@ -231,11 +250,15 @@ impl Stub {
             outcome = &mut closure => outcome,
             Err(error) = carried => return Err(error),
         };
-        let value = outcome.map_err(|error| {
+        let (value, stub) = outcome.map_err(|error| {
             self.explain(&error)
                 .because(Arc::new(error))
                 .with_usage(usage)
         })?;
+        // Otherwise the closure may have abandoned a call that is still in the store.
+        if has_returned {
+            idle.offer(stub).await;
+        }
         Ok(Metered { value, usage })
     }
 

@@ -212,6 +212,45 @@ fn a_map_passes_through_the_stub_of_another_member() {
 }
 
 #[test]
+fn a_stub_reuses_only_sound_instances_and_gives_their_memory_back() {
+    let world = World::new();
+    world.launch(MODERN, |_| {});
+    let library = running(&world);
+    let (spare, owner) = (SpareMemory::default(), Owner::pod("default", "caller"));
+    block_on(async {
+        let signature = library.signature::<()>().await.unwrap();
+        let stubs = Stubs::default();
+        let stub = stubs.add((POD.into(), None), signature).await.unwrap();
+        let echo = async |key: String, calls: usize| {
+            let arguments = [Val::Map(vec![(Val::String(key), Val::U32(3))])];
+            let job = Job::new(async move |mut store, instance| {
+                let echo = instance.get_func(&mut store, "echo").unwrap();
+                let mut results = [Val::Bool(false)];
+                for call in 0..calls {
+                    let called = echo.call_async(&mut store, &arguments, &mut results);
+                    assert_eq!(called.await.is_ok(), call == 0);
+                }
+                assert_eq!(results, arguments);
+                Ok(())
+            });
+            let send = |invocation| invoke(&library, invocation);
+            stub.run(job, &spare, &owner, send).await.unwrap();
+            spare.lent()
+        };
+        let lent = echo("k".repeat(2_000), 1).await;
+        assert!(lent > 0);
+        for number in 0..20 {
+            assert_eq!(echo(format!("{number:2000}"), 1).await, lent);
+        }
+        // The second call traps, and the closure hides that.
+        assert_eq!(echo("trap".into(), 2).await, 0);
+        assert_eq!(echo("next".into(), 1).await, lent);
+        assert_eq!(spare.recall(1, 0), lent);
+        assert_eq!(spare.lent(), 0);
+    });
+}
+
+#[test]
 fn a_built_in_image_with_an_unsupported_proposal_is_refused_with_its_name() {
     let mut options = WasmOptions::default();
     let text = b"(component (type (list u8 4)))";
