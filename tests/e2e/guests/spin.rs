@@ -550,6 +550,11 @@ fn a_directory_is_served_and_an_edit_gives_its_image_another_digest() {
     };
     let first = inspected("site:1");
     assert!(first.contains("http /... -> files"), "{first}");
+    let size_in = |details: &str| -> u64 {
+        let size = details.lines().find_map(|line| line.strip_prefix("Size:"));
+        let size = size.expect("the details have a size");
+        size.trim_end_matches("bytes").trim().parse().unwrap()
+    };
     cluster.write("site/index.html", "edited");
     let second = inspected("site:2");
     let digest_in = |details: &str| {
@@ -557,6 +562,7 @@ fn a_directory_is_served_and_an_edit_gives_its_image_another_digest() {
         line.expect("the details have a digest").to_owned()
     };
     assert_ne!(digest_in(&first), digest_in(&second));
+    assert_eq!(size_in(&second), size_in(&first) + 2);
 }
 
 /// Serves `body` to a number of clients, and returns its URL.

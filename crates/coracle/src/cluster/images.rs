@@ -16,7 +16,7 @@ pub struct ImageSummary {
     /// `sha256:` and 64 hex digits: the digest of the WebAssembly binary, that of the archive or
     /// manifest if the image has files, or the ID of a container image.
     pub digest: String,
-    /// The size of the WebAssembly binary or of the container image, in bytes.
+    /// The size of the WebAssembly binary and its files, or of the container image, in bytes.
     pub size: u64,
     /// The names of the nodes that have an imported image. It is empty for any other image, under
     /// [`crate::ClusterClock::Virtual`], and in the result of [`Cluster::import_image`].

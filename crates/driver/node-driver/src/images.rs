@@ -498,12 +498,8 @@ mod wasm {
 
     pub(super) fn record(image: coracle_images::Image) -> ImageRecord {
         let digest = image.shown_digest().to_owned();
-        let coracle_images::Image {
-            name,
-            size,
-            created,
-            ..
-        } = image;
+        let size = image.stored_size();
+        let coracle_images::Image { name, created, .. } = image;
         let builtin = created == Timestamp::EPOCH;
         let created = if builtin {
             String::new()

@@ -69,12 +69,8 @@ impl Store for Wasm {
                 image.checksum().to_owned()
             };
             let digest = image.shown_digest().to_owned();
-            let coracle_images::Image {
-                name,
-                size,
-                created,
-                ..
-            } = image;
+            let size = image.stored_size();
+            let coracle_images::Image { name, created, .. } = image;
             LocalImage {
                 version: ImageVersion {
                     name,
