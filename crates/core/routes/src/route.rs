@@ -201,11 +201,12 @@ impl Found {
 /// in the table.
 pub fn find(method: &Method, path: &str, query: Option<&str>) -> Option<Found> {
     let below = path.strip_prefix(PREFIX)?;
-    let mut rows = ROUTES
+    let rows = ROUTES
         .iter()
         .filter(|route| matches(route.path, below))
         .filter(|route| query.is_some() || !route.rules.needs_query);
-    let first = rows.clone().next()?;
+    let mut rows = rows.peekable();
+    let first = *rows.peek()?;
     Some(match rows.find(|route| route.method == method) {
         Some(route) => Found::Route(route),
         None => Found::OtherMethod(first),

@@ -2,8 +2,7 @@
 //!
 //! A database exists in memory only while it has sessions, and uses threads only while they have
 //! requests: one for all writers, one for all confirmations, and one for each running reader. A
-//! [brief] statement of a local guest runs on that guest's thread instead, or among its
-//! [readers].
+//! [brief] statement runs on its caller's thread instead, or among its client's [readers].
 
 mod brief;
 mod confirmations;
@@ -16,6 +15,7 @@ mod functions;
 mod handle;
 mod import;
 mod memory;
+mod nonblocking;
 mod pace;
 mod pages;
 mod pending;
@@ -48,7 +48,7 @@ pub(crate) use self::handle::SessionHandle;
 use self::memory::ClientMemory;
 pub(crate) use self::memory::{RECALLED, Reservation};
 use self::pace::CpuLimit;
-pub(crate) use self::pace::STATEMENT_TIMEOUT;
+pub(crate) use self::pace::{Lender, STATEMENT_TIMEOUT};
 use self::readers::Readers;
 pub(crate) use self::session::Session;
 use self::temporary::ClientFiles;

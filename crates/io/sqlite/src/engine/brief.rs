@@ -20,6 +20,12 @@ pub(crate) fn may_be_brief(sql: &str, in_transaction: bool) -> bool {
     begins_with(sql, "SELECT") || (in_transaction && begins_with(sql, "INSERT"))
 }
 
+/// Returns whether a script is certainly a single query.
+pub(super) fn is_one_query(script: &str) -> bool {
+    let is_filler = |c: char| c.is_ascii_whitespace() || matches!(c, ';' | '\0');
+    begins_with(script, "SELECT") && !script.trim_end_matches(is_filler).contains(';')
+}
+
 pub(super) fn begins_with(sql: &str, words: &str) -> bool {
     let start = sql.trim_ascii_start().get(..words.len());
     start.is_some_and(|start| start.eq_ignore_ascii_case(words))

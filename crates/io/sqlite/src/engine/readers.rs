@@ -2,7 +2,8 @@
 //!
 //! A thread for each query would have to be woken, and would start with cold caches. So would the
 //! query's own connection, whose pages every commit discards. One thread and one connection that
-//! work through a queue do that once for many queries.
+//! work through a queue do that once for many queries. While the queue is idle, a query first tries
+//! that connection on its own task, which [must not block](super::nonblocking).
 
 use std::sync::{Arc, LazyLock, Weak};
 
@@ -22,7 +23,7 @@ static QUEUES_MAX: LazyLock<usize> = LazyLock::new(|| {
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) queue: Arc<Queue>,
-    /// The first query opens it. Only the queue's running job takes this lock.
+    /// The first query opens it. Only the queue's running job waits for this lock.
     pub(super) connection: Mutex<Option<Connection>>,
     database: Arc<Database>,
 }

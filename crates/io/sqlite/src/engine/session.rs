@@ -3,6 +3,8 @@
 //! A request runs in blocking steps. A step never waits for other writers or for a confirmation. It
 //! ends with a [`Need`] instead, for which the [`SessionHandle`](super::SessionHandle) waits.
 
+mod attempts;
+
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +23,9 @@ use rusqlite::{
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
-use super::brief::{BRIEF_BYTES_MAX, BRIEF_TIME_MAX, Shape, begins_with, may_be_brief};
+use super::brief::{
+    BRIEF_BYTES_MAX, BRIEF_TIME_MAX, Shape, begins_with, is_one_query, may_be_brief,
+};
 use super::context::Context;
 use super::counters::Counters;
 use super::database::{
@@ -147,6 +151,8 @@ impl Supervision {
 pub(super) enum Need {
     /// Its next step can run on any thread.
     Thread,
+    /// It may be brief, but only on a thread that can block.
+    Queue,
     /// Its next step must follow the earlier writers.
     Turn,
     /// It has a reply, which may be sent once all that it wrote or saw is durable, and was current.
@@ -163,6 +169,8 @@ pub(super) enum Admission {
     Borrowed,
     /// Like `Borrowed`, but the thread and the connection are those of a queue.
     Queued(Arc<Reader>),
+    /// Like `Queued`, but on a thread that must not block.
+    Nonblocking(Arc<Reader>, Lender),
     Granted(Turn),
     /// It has waited too long, or was canceled.
     Refused,
@@ -355,10 +363,12 @@ impl Session {
 
     /// Returns whether a request that has just begun is worth a try on its caller's thread.
     pub(super) fn may_be_brief(&self) -> bool {
-        let Some(request @ Request::Execute { sql, .. }) = &self.call.request else {
-            return false;
-        };
-        request.size() <= BRIEF_BYTES_MAX && may_be_brief(sql, self.is_writer())
+        match &self.call.request {
+            Some(request) if request.size() > BRIEF_BYTES_MAX => false,
+            Some(Request::Execute { sql, .. }) => may_be_brief(sql, self.is_writer()),
+            Some(Request::Script(sql)) => is_one_query(sql),
+            _ => false,
+        }
     }
 
     /// Returns whether a request that needs another step may already have had an effect.
@@ -379,17 +389,17 @@ impl Session {
     /// Runs the request until it has to wait. Returns the turn if the next writer may have it.
     pub(super) fn step(&mut self, admission: Admission) -> Option<Turn> {
         let _entered = self.context.enter();
-        let is_refused = matches!(admission, Admission::Refused);
-        let is_borrowed = matches!(admission, Admission::Borrowed);
-        let mut reader = None;
-        match admission {
-            Admission::Granted(turn) => self.turn = Some(turn),
-            Admission::Queued(queued) => reader = Some(queued),
-            _ => {}
-        }
+        let admission = match admission {
+            Admission::Granted(turn) => {
+                self.turn = Some(turn);
+                Admission::Unchanged
+            }
+            other => other,
+        };
+        let runs_here = !matches!(admission, Admission::Queued(_) | Admission::Nonblocking(..));
         // Nothing has run yet, so the client can safely try in another session.
         if !self.has_run_statements()
-            && let Some(reason) = self.prepare_connection(reader.is_none())
+            && let Some(reason) = self.prepare_connection(runs_here)
         {
             self.call.need = Need::Nothing;
             self.call.reply = Some(Reply::Ended(reason));
@@ -397,19 +407,18 @@ impl Session {
         }
         let request = self.call.request.take().expect("a request has begun");
         let paced = self.context.pace.begin_step();
-        let progress = match &request {
-            _ if is_refused => Err(Failure::Locked),
-            Request::Execute { sql, parameters } if is_borrowed => {
-                self.try_briefly(sql, parameters, Lender::Caller)
+        let progress = match (&admission, &request) {
+            (Admission::Refused, _) => Err(Failure::Locked),
+            (Admission::Borrowed, _) => self.try_briefly(&request, Lender::Caller, BRIEF_TIME_MAX),
+            (Admission::Queued(reader), _) => Ok(self.try_in_queue(reader, &request)),
+            (Admission::Nonblocking(reader, lender), _) => {
+                Ok(self.try_nonblocking(reader, &request, *lender))
             }
-            Request::Execute { sql, parameters } if let Some(reader) = &reader => {
-                Ok(self.try_on(reader, sql, parameters))
-            }
-            Request::Execute { sql, parameters } => self.execute(sql, parameters),
-            Request::Script(sql) => self.script(sql),
-            Request::Import(step) => self.import(step),
-            Request::Export => self.export(),
-            Request::Open(_) | Request::Close | Request::Renew | Request::ShareBarrier => {
+            (_, Request::Execute { sql, parameters }) => self.execute(sql, parameters),
+            (_, Request::Script(sql)) => self.script(sql),
+            (_, Request::Import(step)) => self.import(step),
+            (_, Request::Export) => self.export(),
+            (_, Request::Open(_) | Request::Close | Request::Renew | Request::ShareBarrier) => {
                 Err(Failure::Unexpected)
             }
         };
@@ -425,8 +434,13 @@ impl Session {
 
     /// Prepares the connection for a request. Returns why the session has to end, if it has to.
     fn prepare_connection(&mut self, runs_here: bool) -> Option<String> {
-        if let Some(reason) = self.database.end_reason() {
-            return Some(reason);
+        let end_reason = if runs_here {
+            self.database.end_reason()
+        } else {
+            self.database.known_end_reason()
+        };
+        if end_reason.is_some() {
+            return end_reason;
         }
         if std::mem::take(&mut self.is_renewed) {
             self.counters.reset(&self.connection);
@@ -510,50 +524,6 @@ impl Session {
             settings: supervision.settings,
             is_reusable: self.can_look_new() && self.client.can_spare_a_session(),
         })
-    }
-
-    /// Runs a statement if it is brief. Otherwise it has no effect, and needs a thread.
-    fn try_briefly(
-        &mut self,
-        sql: &str,
-        parameters: &Parameters,
-        lender: Lender,
-    ) -> Result<Progress, Failure> {
-        self.context.pace.borrow_thread(lender, BRIEF_TIME_MAX);
-        let progress = self.execute(sql, parameters);
-        if progress.is_err() && self.context.pace.has_overrun() {
-            self.release_result();
-            return Ok(Progress::Paused(Need::Thread));
-        }
-        progress
-    }
-
-    /// Like [`Self::try_briefly`], on a queue's connection. Whatever does not succeed there starts
-    /// again on the session's own.
-    fn try_on(&mut self, reader: &Reader, sql: &str, parameters: &Parameters) -> Progress {
-        let mut slot = reader.connection.lock();
-        let limit = self.client.budget.limit();
-        let Ok(mut other) = slot.take().map_or_else(|| self.database.connect(limit), Ok) else {
-            return Progress::Paused(Need::Thread);
-        };
-        if supervise(&mut other, &self.supervision, &self.context.pace).is_err() {
-            return Progress::Paused(Need::Thread);
-        }
-        std::mem::swap(&mut self.connection, &mut other);
-        let progress = self.try_briefly(sql, parameters, Lender::Queue);
-        std::mem::swap(&mut self.connection, &mut other);
-        // SQLite compiles a statement again if the schema has changed, so look at its shape again.
-        let is_query = self.supervision.lock().shape == Shape::Query;
-        if progress.is_ok() || refresh_schema(&other).is_ok() {
-            *slot = Some(other);
-        }
-        if is_query && matches!(progress, Ok(Progress::Finished)) {
-            return Progress::Finished;
-        }
-        self.call.results.clear();
-        self.release_result();
-        *self.supervision.lock() = Supervision::default();
-        Progress::Paused(Need::Thread)
     }
 
     fn execute(&mut self, sql: &str, parameters: &Parameters) -> Result<Progress, Failure> {

@@ -1,6 +1,7 @@
 //! Statements that run on their caller's thread.
 
 use super::*;
+use crate::engine::Lender;
 
 /// A session whose caller may block, with an open transaction.
 fn lending(node: &Node) -> SessionHandle {
@@ -69,7 +70,7 @@ fn an_endless_query_does_not_hold_up_the_queue_of_its_pods_other_queries() {
     let node = Node::new();
     let open = || {
         let mut session = node.open();
-        session.share_reader_threads();
+        session.share_reader_threads(Lender::Node);
         session
     };
     let mut endless = open();
@@ -95,7 +96,7 @@ fn an_endless_query_does_not_hold_up_the_queue_of_its_pods_other_queries() {
 fn a_query_in_a_queue_gives_what_its_own_connection_would() {
     let node = Node::new();
     let mut session = node.open();
-    session.share_reader_threads();
+    session.share_reader_threads(Lender::Node);
     let mut ask = |sql| text(execute(&mut session, sql, &[]));
     ask("CREATE TABLE t (a)");
     ask("INSERT INTO t (rowid, a) VALUES (5, 1)");
@@ -141,4 +142,59 @@ fn a_queue_serves_only_the_sessions_of_its_own_database() {
             .iter()
             .all(|reader| !second.iter().any(|it| Arc::ptr_eq(it, reader)))
     );
+}
+
+/// A session whose caller must not block.
+fn nonblocking(node: &Node) -> SessionHandle {
+    let mut session = node.open();
+    session.share_reader_threads(Lender::Caller);
+    session
+}
+
+#[test]
+fn a_thread_that_must_not_block_runs_only_small_queries_whose_pages_are_in_memory() {
+    let node = Node::new();
+    let schema = "CREATE TABLE warm (a); CREATE TABLE cold (a); CREATE TABLE large (a);
+        INSERT INTO warm VALUES (1); INSERT INTO cold VALUES (2);
+        INSERT INTO large VALUES (zeroblob(200000)); PRAGMA wal_checkpoint(TRUNCATE)";
+    run(&mut node.open(), schema);
+    let mut session = nonblocking(&node);
+    let mut twice = |sql| [(); 2].map(|()| try_here(&mut session, sql));
+    let here_from_the_second = |value: &str| [(value.into(), false), (value.into(), true)];
+    assert_eq!(twice("SELECT a FROM warm"), here_from_the_second("1"));
+    assert_eq!(twice("SELECT a FROM cold"), here_from_the_second("2"));
+    let large = twice("SELECT a || a || a = '' FROM large");
+    assert_eq!(large, [("0".into(), false), ("0".into(), false)]);
+
+    // A commit is seen at once, and a single query counts in a script too.
+    run(&mut node.open(), "UPDATE warm SET a = 3");
+    assert_eq!(try_here(&mut session, "SELECT a FROM warm").0, "3");
+    let script = send(
+        &mut session,
+        Request::Script("SELECT a FROM warm;\n".into()),
+    );
+    assert!(matches!(&script, Reply::Ran(ran) if ran.counters.cpu_nanos == 0));
+    assert_eq!(text(script), "3");
+    assert_eq!(run(&mut session, "SELECT 1; SELECT 2"), "1 2");
+}
+
+#[test]
+fn a_setting_after_a_query_does_not_reach_the_pods_other_connections() {
+    let node = Node::new();
+    let mut other = nonblocking(&node);
+    run(
+        &mut other,
+        "CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)",
+    );
+    // There are fewer queues than cores, so one of these shares the other's.
+    let cores = std::thread::available_parallelism().unwrap().get();
+    let mut sessions: Vec<_> = (0..cores).map(|_| nonblocking(&node)).collect();
+    for session in &mut sessions {
+        execute(
+            session,
+            "SELECT 1; PRAGMA reverse_unordered_selects = 1",
+            &[],
+        );
+    }
+    assert_eq!(try_here(&mut other, "SELECT a FROM t").0, "1 2");
 }
