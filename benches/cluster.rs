@@ -17,9 +17,9 @@
 //! The part volumes-growth needs 25 GiB of disk space, and runs only when it is named.
 //!
 //! The parts apply, backup, backup-scheduled, overview, wasm-http, wasm-pages, wasm-sqlite,
-//! wasm-reads, wasm-neighbors, wasm-ingress, members-writes and volumes (or volumes-idle,
-//! volumes-files, volumes-costs, volumes-commits) measure a given binary, and run only when they are
-//! named.
+//! wasm-reads, wasm-neighbors, wasm-ingress, wasm-earlier, members-writes and volumes (or
+//! volumes-idle, volumes-files, volumes-costs, volumes-commits) measure a given binary, and run only
+//! when they are named.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. So does the part dev. The parts envtest and api-requests
@@ -123,7 +123,7 @@ fn run(arguments: &[String]) -> anyhow::Result<()> {
         let of_wasm = |part: &str| match part {
             // These measure a given binary, so they run only if they are named.
             "wasm-http" | "wasm-pages" | "wasm-sqlite" | "wasm-reads" | "wasm-neighbors"
-            | "wasm-ingress" => is_named(part),
+            | "wasm-ingress" | "wasm-earlier" => is_named(part),
             _ => wanted("wasm") || wanted(part),
         };
         if wasm::PARTS.into_iter().any(of_wasm) {

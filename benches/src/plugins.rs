@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coracle::Cluster;
 use coracle::plugin::{Instances, Plugin, PluginBuilder};
@@ -59,8 +59,11 @@ async fn snapshot_of(component: &[u8]) -> Result<Bytes> {
     deploy(initialized(cluster.plugin("initialized").wasm(component))).await?;
     cluster.shutdown().await?;
     let store = ImageStore::of_member(&DataDirectory::open(directory.path(), None)?, None)?;
-    let snapshot = store.list().pop().context("the node has no image")?;
-    Ok(store.export(&snapshot)?)
+    let images = store.list().into_iter().map(|image| store.export(&image));
+    let mut images = images.collect::<Result<Vec<_>, _>>()?;
+    images.retain(|image| image != component);
+    ensure!(images.len() == 1, "the node has {} snapshots", images.len());
+    Ok(images.remove(0))
 }
 
 async fn new_instances(report: &mut Report, component: &[u8]) -> Result<()> {

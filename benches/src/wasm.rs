@@ -24,8 +24,9 @@ pub mod sqlite;
 pub use serving::{ARGUMENT, main};
 
 /// The parts of this bench; `wasm` selects all that need no `CORACLE_BENCH_PROGRAM`.
-pub const PARTS: [&str; 9] = [
+pub const PARTS: [&str; 10] = [
     "wasm-http",
+    "wasm-earlier",
     "wasm-pages",
     "wasm-sqlite",
     "wasm-reads",
@@ -56,6 +57,7 @@ pub async fn measure(
 ) -> anyhow::Result<()> {
     if [
         "wasm-http",
+        "wasm-earlier",
         "wasm-ingress",
         "wasm-hostile",
         "wasm-from-zero",
@@ -66,6 +68,9 @@ pub async fn measure(
         let guests = tokio::task::block_in_place(|| build(target))?;
         if wanted("wasm-http") {
             in_time("wasm-http", serving::measure(report, &guests)).await?;
+        }
+        if wanted("wasm-earlier") {
+            in_time("wasm-earlier", serving::beside_earlier(report, &guests)).await?;
         }
         if wanted("wasm-ingress") {
             in_time("wasm-ingress", ingress::measure(report, &guests)).await?;

@@ -143,6 +143,32 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     Ok(())
 }
 
+/// The same requests beside the binary in `CORACLE_BENCH_EARLIER`.
+pub(super) async fn beside_earlier(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
+    let mut ports = NODE_PORTS;
+    for (version, module) in [(2, &guests.hello2), (3, &guests.hello3)] {
+        let mut nodes = Vec::new();
+        let mut routes = Vec::new();
+        for (variable, port) in [program::MEASURED, program::EARLIER]
+            .into_iter()
+            .zip(&mut ports)
+        {
+            let directory = tempfile::tempdir()?;
+            let node = Node::up(&program::named(variable)?, directory.path(), &[]).await?;
+            serve_module(&node, "hello", module, port).await?;
+            let what = format!("WASI 0.{version}, {variable}");
+            routes.push(Route::new(&what, at(port), &[node.pid()]));
+            warm_up(&node, &routes).await?;
+            nodes.push((node, directory));
+        }
+        alternate(report, &mut routes).await?;
+        let what = format!("a service of WASI 0.{version}: CPU time beside the earlier binary");
+        let ratio = routes[1].speed_beside(&routes[0]);
+        report.figure(&what, ratio, "times", Target::AtMost(1.0));
+    }
+    Ok(())
+}
+
 /// Uses each route, and waits until the node has optimized its guests' code.
 pub(super) async fn warm_up(node: &Node, routes: &[Route]) -> anyhow::Result<()> {
     for route in routes {
