@@ -724,7 +724,7 @@ impl PodWorker {
             spec.id,
             Tracked {
                 tty: spec.terminal.tty,
-                log_file_bytes,
+                log_file_bytes: Some(log_file_bytes),
                 ..tracked
             },
         );

@@ -17,7 +17,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::check::Check;
-use crate::container::logs::rotation;
 use crate::engine::Engine;
 use crate::error::DockerError;
 use crate::images::Fetched;
@@ -51,8 +50,8 @@ pub(crate) struct Tracked {
     pub(crate) pid: Arc<OnceLock<i64>>,
     /// Whether the container has a terminal.
     pub(crate) tty: bool,
-    /// The size at which Docker rotates its log, or less.
-    pub(crate) log_file_bytes: u64,
+    /// The size at which Docker rotates its log. `None` for an adopted container.
+    pub(crate) log_file_bytes: Option<u64>,
     /// The TCP ports that make the container ready as soon as it listens on them.
     pub(crate) awaited_ports: Vec<u16>,
     /// Whether the container's output has been read to the end. Each chunk counts as a change.
@@ -74,7 +73,7 @@ impl Tracked {
             stop_signal,
             pid: Arc::default(),
             tty: false,
-            log_file_bytes: rotation::FILE_BYTES,
+            log_file_bytes: None,
             awaited_ports: Vec::new(),
             drained,
             reading: Arc::new(reading),

@@ -5,7 +5,6 @@
 //! after a container exits, because the Engine may disconnect a follower before the last lines
 //! (seen with 20.10).
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -17,11 +16,13 @@ use coracle_base::Timestamp;
 use coracle_runtime::{ContainerId, LogStream};
 use futures_util::StreamExt as _;
 
+use self::replay::Replay;
 use self::rotation::Rotation;
 use crate::engine::{is_conflict, is_missing, pause};
 use crate::shared::{Shared, State, Tracked};
 
 mod chunks;
+mod replay;
 pub(crate) mod rotation;
 
 /// The initial and maximum idle time before the reader checks for missed output. An Engine that
@@ -51,11 +52,16 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
     coracle_os::task::spawn(async move {
         let cursors = [LogStream::Stdout, LogStream::Stderr]
             .map(|output| shared.host.logged_until(&id, output));
-        let mut reader = Reader::new(cursors, tracked.tty, tracked.log_file_bytes);
+        let file_bytes = tracked.log_file_bytes.unwrap_or(rotation::FILE_BYTES);
+        let mut reader = Reader::new(cursors, tracked.tty, file_bytes);
         let mut follows = true;
         loop {
             match reader.read(&shared, &id, &tracked, follows).await {
                 Remaining::More => pause().await,
+                Remaining::Suspect => {
+                    // Whatever this leaves out, the next request finds.
+                    reader.read(&shared, &id, &tracked, false).await;
+                }
                 Remaining::Rest => follows = false,
                 Remaining::Nothing => break,
             }
@@ -70,6 +76,8 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
 enum Remaining {
     /// There is future output, or output that the reader failed to get.
     More,
+    /// The next chunk cannot be trusted to a request that follows the log.
+    Suspect,
     /// The container has exited, but the follower may have missed its last output.
     Rest,
     Nothing,
@@ -85,6 +93,7 @@ struct Reader {
     /// The number of failed reads since output last arrived.
     failures: u32,
     rotation: Rotation,
+    replays: [Replay; 2],
 }
 
 /// How much of one stream the host has received.
@@ -95,8 +104,6 @@ struct Cursor {
     /// The number of stored chunks with exactly that timestamp. `None` assumes that all of them are
     /// stored.
     at_until: Option<usize>,
-    /// The digest of the first of those chunks.
-    first_digest: Option<u64>,
     /// Whether the last chunk left its line unfinished. The rest of the line has the same
     /// timestamp, however late it arrives.
     in_line: bool,
@@ -112,7 +119,6 @@ impl Cursor {
         } else {
             self.until = Some(at);
             self.at_until = Some(1);
-            self.first_digest = Some(digest(text));
         }
         self.in_line = !text.ends_with(b"\n");
     }
@@ -120,15 +126,9 @@ impl Cursor {
     /// Returns whether the stream has gone back to an earlier chunk. After a rotation, Docker 20.10
     /// may send the start of the new file twice. A new chunk is earlier than the last one only if
     /// the clock was set back, and then that one lies in the future.
-    ///
-    /// If the new file has one line, that comes twice in a row. Podman gives equal lines one
-    /// timestamp, and so may a coarse clock, so only `is_old_docker` makes that a repetition.
-    fn is_repeated(&self, at: Timestamp, text: &[u8], is_old_docker: bool) -> bool {
-        let is_same_line = || !self.in_line && self.first_digest == Some(digest(text));
+    fn is_repeated(&self, at: Timestamp) -> bool {
         let now = || Timestamp::from(SystemTime::now());
-        self.until.is_some_and(|until| {
-            (at < until && until <= now()) || (at == until && is_old_docker && is_same_line())
-        })
+        self.until.is_some_and(|until| at < until && until <= now())
     }
 
     /// Returns whether a chunk has already been received. Call this once for each chunk, in order.
@@ -150,10 +150,6 @@ impl Cursor {
     }
 }
 
-fn digest(text: &[u8]) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::new().hash_one(text)
-}
-
 impl Reader {
     /// Creates a reader for a host that already has stdout and stderr up to the given times.
     fn new(until: [Option<Timestamp>; 2], tty: bool, file_bytes: u64) -> Self {
@@ -165,6 +161,7 @@ impl Reader {
             }),
             tty,
             failures: 0,
+            replays: Default::default(),
         }
     }
 
@@ -234,10 +231,17 @@ impl Reader {
             };
             if !delivered[output as usize].skips(at) {
                 let cursor = &mut self.cursors[output as usize];
-                if cursor.is_repeated(at, text, is_old_docker) {
+                if cursor.is_repeated(at) {
                     delivered[output as usize] = *cursor;
                     delivered[output as usize].skips(at);
                     continue;
+                }
+                if is_old_docker
+                    && self.replays[output as usize].is_suspect(at, text)
+                    && follows
+                    && self.rotation.is_past_start
+                {
+                    return Remaining::Suspect;
                 }
                 self.failures = 0;
                 if let Some(until) = cursor.until.filter(|_| cursor.may_lack_newline) {

@@ -32,7 +32,7 @@ pub(super) struct Rotation {
     position: Option<Timestamp>,
     unchecked_bytes: u64,
     /// Whether the reader may be near the end of a file.
-    is_past_start: bool,
+    pub(super) is_past_start: bool,
     /// When a reader that began without a position got its first chunk.
     began: Option<Timestamp>,
     /// How much had been written by then. With a whole file, an earlier one may have been deleted.

@@ -26,12 +26,12 @@ const ENDED: &[u8] = br#"{"Id":"docker-id","State":{"Running":false}}"#;
 /// Returns the host's log of an exited container, once the runtime reports that it has read
 /// everything.
 async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
-    let host = read_into_host(engine, tty).await;
+    let host = read_into_host(engine, tty, rotation::FILE_BYTES).await;
     assert_eq!(*host.lost_before.lock().unwrap(), None);
     host.logs.lock().unwrap().clone()
 }
 
-async fn read_into_host(engine: &FakeEngine, tty: bool) -> Arc<FakeHost> {
+async fn read_into_host(engine: &FakeEngine, tty: bool, log_file_bytes: u64) -> Arc<FakeHost> {
     let directory = tempfile::tempdir().unwrap();
     let host = Arc::new(FakeHost::default());
     let mut options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
@@ -49,7 +49,14 @@ async fn read_into_host(engine: &FakeEngine, tty: bool) -> Arc<FakeHost> {
         instance: 0,
     };
     let tracked = Tracked::new("docker-id".into(), State::Running, String::new());
-    shared.track(id.clone(), Tracked { tty, ..tracked });
+    shared.track(
+        id.clone(),
+        Tracked {
+            tty,
+            log_file_bytes: Some(log_file_bytes),
+            ..tracked
+        },
+    );
     follow(&shared, id.clone());
     let mut tracked = shared.container(&id).unwrap();
     let drained = tokio::time::timeout(
@@ -135,7 +142,41 @@ async fn follow_numbers(start: i64, numbers: &[i64]) -> String {
 #[tokio::test]
 async fn lines_that_are_sent_again_after_a_rotation_are_logged_once() {
     assert_eq!(follow_numbers(5_000, &[1, 2, 3, 2, 3, 4]).await, "1 2 3 4 ");
-    assert_eq!(follow_numbers(5_000, &[1, 2, 2, 3]).await, "1 2 3 ");
+}
+
+#[tokio::test]
+async fn a_chunk_that_the_follower_repeats_or_damages_is_taken_from_the_file() {
+    let [long, other] = ["x", "y"].map(|text| text.repeat(chunks::CHUNK_BYTES));
+    let chunks = [
+        (1, "one\n"),
+        (2, &long),
+        (2, &other),
+        (2, "end\n"),
+        (3, "three\n"),
+    ];
+    let frames = chunks.map(|(millis, text)| frame(1, 5_000 + millis, text));
+    let whole: String = chunks.map(|(_, text)| text).concat();
+    for (good, bad) in [
+        (3, frames[2].clone()),
+        (4, frames[2].clone()),
+        (5, frames[4].clone()),
+        (4, frame(1, 5_003, "th\0\0\x1c\x13\n\x06stdout\n")),
+        (4, frame(1, 5_003, "thre\0\n")),
+    ] {
+        let damaged = [&frames[..good], &[bad], &frames[good..]].concat().concat();
+        let file = frames.concat();
+        let has_followed = AtomicBool::new(false);
+        let engine = FakeEngine::new(move |request| match request {
+            it if it.starts_with(FOLLOWING) && !has_followed.swap(true, Ordering::Relaxed) => {
+                (200, damaged.clone())
+            }
+            it if it.starts_with("GET /containers/docker-id/logs") => (200, file.clone()),
+            "GET /containers/docker-id/json" => (200, ENDED.to_vec()),
+            _ => (404, Vec::new()),
+        });
+        let host = read_into_host(&engine, false, 50_000).await;
+        assert!(host.logs.lock().unwrap()[0] == whole, "after {good} chunks");
+    }
 }
 
 /// Follows lines of 10 KiB, of which a file holds about 1,000. Line N was written N milliseconds after
@@ -151,7 +192,7 @@ async fn loss(start: i64, followed: Vec<i64>, oldest: i64) -> Option<Timestamp> 
         "GET /containers/docker-id/json" => (200, ENDED.to_vec()),
         _ => (404, Vec::new()),
     });
-    let host = read_into_host(&engine, false).await;
+    let host = read_into_host(&engine, false, rotation::FILE_BYTES).await;
     *host.lost_before.lock().unwrap()
 }
 
