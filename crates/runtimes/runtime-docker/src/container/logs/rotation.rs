@@ -5,6 +5,7 @@
 //! as long as its last position is still in the log, nothing after that can have been skipped.
 
 use std::path::Path;
+use std::time::Duration;
 
 use coracle_base::Timestamp;
 use futures_util::StreamExt as _;
@@ -20,6 +21,8 @@ pub(crate) const AWAITED_FILE_BYTES: u64 = 1 << 30;
 pub(crate) const FILES: u32 = 2;
 /// How often the reader checks while it reads one file.
 const CHECKS_PER_FILE: u64 = 5;
+/// How long a check may take. An exit waits longer for the output, so the result precedes it.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most that a file adds to the text of a chunk.
 const RECORD_BYTES: u64 = 100;
 
@@ -76,8 +79,14 @@ impl Rotation {
             return None;
         }
         let mut log = std::pin::pin!(chunks::request(socket, id, 0, false, tty));
-        // Without an answer, the next check covers these chunks too.
-        let oldest = stamped(&log.next().await?.ok()?.into_bytes()).0?;
+        let oldest = match tokio::time::timeout(CHECK_TIMEOUT, log.next()).await {
+            Ok(Some(Ok(chunk))) => stamped(&chunk.into_bytes()).0,
+            _ => None,
+        };
+        let Some(oldest) = oldest else {
+            // This may be the last check, so the followers must fail. The log keeps its lines.
+            return Some(Timestamp::EPOCH);
+        };
         let checked = std::mem::replace(&mut self.checked, self.position)?;
         let began_late = self.early_bytes >= self.file_bytes && self.began.take().is_some();
         (oldest > checked || began_late).then_some(oldest)

@@ -206,6 +206,18 @@ async fn a_file_that_the_follower_has_skipped_is_reported() {
 }
 
 #[tokio::test]
+async fn output_that_cannot_be_checked_counts_as_lost() {
+    let sent = frame(1, 5_000, &"x".repeat(12_000));
+    let engine = FakeEngine::new(move |request| match request {
+        request if request.starts_with(FOLLOWING) => (200, sent.clone()),
+        "GET /containers/docker-id/json" => (200, ENDED.to_vec()),
+        _ => (404, Vec::new()),
+    });
+    let host = read_into_host(&engine, false, 50_000).await;
+    assert_eq!(*host.lost_before.lock().unwrap(), Some(Timestamp::EPOCH));
+}
+
+#[tokio::test]
 async fn a_follower_that_finds_a_whole_file_may_have_missed_the_first() {
     assert_eq!(loss(5_000, (0..900).collect(), 0).await, None);
     assert_eq!(loss(5_000, (0..1_100).collect(), 0).await, Some(at(5)));
