@@ -205,7 +205,8 @@ fn a_map_passes_through_the_stub_of_another_member() {
         let stubs = Stubs::default();
         let stub = stubs.add((POD.into(), None), signature).await.unwrap();
         let send = |invocation| invoke(&library, invocation);
-        let (spare, owner) = (SpareMemory::default(), Owner::pod("default", "caller"));
+        let spare = SpareMemory::default();
+        let owner = Owner::pod("default", "caller");
         stub.run(job, &spare, &owner, send).await.unwrap().value
     });
     assert_eq!(output.downcast_ref::<[Val; 1]>(), Some(&[prices]));
@@ -216,7 +217,8 @@ fn a_stub_reuses_only_sound_instances_and_gives_their_memory_back() {
     let world = World::new();
     world.launch(MODERN, |_| {});
     let library = running(&world);
-    let (spare, owner) = (SpareMemory::default(), Owner::pod("default", "caller"));
+    let spare = SpareMemory::default();
+    let owner = Owner::pod("default", "caller");
     block_on(async {
         let signature = library.signature::<()>().await.unwrap();
         let stubs = Stubs::default();
