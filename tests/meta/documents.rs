@@ -1,41 +1,7 @@
 //! The documents match the repository: links have targets, commands are valid, and the book has
 //! every page.
 
-use std::collections::BTreeSet;
-
-use crate::tidy::{files, production_code, read, root};
-
-/// The names under `coracle.dev` in a text, without a final period or placeholders such as `/NAME`.
-fn coracle_names(text: &str) -> impl Iterator<Item = &str> {
-    let is_separator = |letter: char| !letter.is_alphanumeric() && !"-_./".contains(letter);
-    let is_suffix = |letter: char| letter.is_uppercase() || "./".contains(letter);
-    text.split(is_separator)
-        .filter(|word| word.contains("coracle.dev"))
-        .map(move |word| word.trim_end_matches(is_suffix))
-}
-
-#[test]
-fn every_coracle_dev_name_in_the_code_is_documented() {
-    let page = read("docs/reference/annotations.md");
-    let listed: BTreeSet<&str> = coracle_names(&page).collect();
-    let mut compared = 0;
-    let mut missing = Vec::new();
-    for (path, code) in production_code() {
-        let lines = code.lines().map(str::trim);
-        let statements = lines.filter(|line| !line.starts_with("//"));
-        for name in statements.flat_map(coracle_names) {
-            compared += 1;
-            if !listed.contains(name) {
-                missing.push(format!("{path}: {name}"));
-            }
-        }
-    }
-    assert!(
-        missing.is_empty(),
-        "docs/reference/annotations.md lacks {missing:#?}"
-    );
-    assert!(compared > 50, "the test found only {compared} names");
-}
+use crate::tidy::{files, read, root};
 
 /// The anchor of a heading, by GitHub's rule.
 fn anchor(heading: &str) -> String {

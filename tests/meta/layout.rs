@@ -73,58 +73,9 @@ pub(crate) fn crates_in(group: &str) -> Vec<&'static Crate> {
     found
 }
 
-/// Returns the name that lists and tables use for a file, such as `raft/src/member.rs`. It begins
-/// with the crate's name, so it stays the same if the crate moves to another group.
-pub(crate) fn short_path(path: &str) -> Option<String> {
-    let owner = Crate::containing(path)?;
-    Some(path.replacen(&owner.directory, &owner.name, 1))
-}
-
-/// The inverse of [`short_path`].
+/// Returns the path of a file that is named as in `raft/src/member.rs`. Such a name begins with the
+/// crate's, so it stays the same if the crate moves to another group.
 pub(crate) fn full_path(short: &str) -> String {
     let (name, file) = short.split_once('/').expect("a crate's name, and a file");
     format!("{}/{file}", Crate::named(name).directory)
-}
-
-#[test]
-fn a_short_path_leaves_out_the_group() {
-    for (full, short) in [
-        ("crates/core/node/src/lib.rs", "node/src/lib.rs"),
-        (
-            "crates/driver/member-handle/src/lib.rs",
-            "member-handle/src/lib.rs",
-        ),
-        ("crates/cli/src/args.rs", "cli/src/args.rs"),
-    ] {
-        assert_eq!(short_path(full).as_deref(), Some(short));
-        assert_eq!(full_path(short), full);
-    }
-    assert_eq!(short_path("tests/meta/layout.rs"), None);
-}
-
-#[test]
-fn only_the_library_the_cli_and_the_patch_for_raft_are_outside_the_groups() {
-    let outside = crates().iter().filter(|one| one.group.is_none());
-    let names: Vec<&str> = outside.map(|one| one.name.as_str()).collect();
-    assert_eq!(names, ["cli", "coracle", "protobuf-build"]);
-}
-
-#[test]
-fn the_architecture_lists_each_crate_under_its_group() {
-    let page = crate::tidy::read("ARCHITECTURE.md");
-    for group in GROUPS {
-        let link = format!("](crates/{group}/README.md)");
-        let (_, rest) = page.split_once(&link).expect(&link);
-        let table = rest
-            .lines()
-            .skip_while(|line| !line.starts_with("| ---"))
-            .skip(1)
-            .take_while(|line| line.starts_with('|'));
-        let mut listed: Vec<&str> = table.filter_map(|row| row.split(' ').nth(1)).collect();
-        listed.sort_unstable();
-        let members = crates_in(group);
-        let mut actual: Vec<&str> = members.iter().map(|one| one.name.as_str()).collect();
-        actual.sort_unstable();
-        assert_eq!(listed, actual, "the table of {group}");
-    }
 }

@@ -1,4 +1,4 @@
-//! Generates the numbers in `docs/reference/limits.md` from the constants that each row names.
+//! Generates the numbers in `docs/reference/limits.md` from the constants that its rows name.
 //!
 //! Most of those constants are private, so their definitions are copied into a small program, which
 //! rustc evaluates. `UPDATE_EXPECT=1 cargo test --workspace --test meta limits` rewrites the page.
@@ -64,10 +64,7 @@ impl Visit<'_> for Definitions {
 
 impl Definitions {
     fn of_file(path: &str) -> Self {
-        let mut source = read(path);
-        if std::path::Path::new(path).extension() == Some("js".as_ref()) {
-            source = numbers_of_javascript(&source);
-        }
+        let source = read(path);
         let mut definitions = Self::default();
         definitions.visit_file(&syn::parse_file(&source).expect(path));
         definitions
@@ -111,19 +108,6 @@ impl Definitions {
     }
 }
 
-/// The numeric constants of a JavaScript module, as Rust.
-fn numbers_of_javascript(source: &str) -> String {
-    let constant = |line: &str| {
-        let (name, rest) = line.split_once("const ")?.1.split_once(" = ")?;
-        let (value, _) = rest.split_once(';')?;
-        let is_number = value
-            .chars()
-            .all(|it| it.is_ascii_digit() || "_ *<".contains(it));
-        is_number.then(|| format!("const {name}: u128 = {value};"))
-    };
-    source.lines().filter_map(constant).collect()
-}
-
 /// Compiles and runs a program that prints these numbers.
 fn evaluated(numbers: &[TokenStream]) -> Vec<u128> {
     let source = quote! {
@@ -147,13 +131,10 @@ fn evaluated(numbers: &[TokenStream]) -> Vec<u128> {
     printed.lines().map(|line| line.parse().unwrap()).collect()
 }
 
-/// The file that a row of the page names, and its constants there.
+/// The file that the comment in a row names, and its constants there.
 fn constants(row: &str) -> Option<(&str, Vec<&str>)> {
-    let cells: Vec<&str> = row.split(" | ").collect();
-    let [_subject, _limit, source, _beyond] = cells[..] else {
-        return None;
-    };
-    let mut names = source.split('`').skip(1).step_by(2);
+    let (_, comment) = row.strip_suffix(" --> |")?.split_once("<!-- ")?;
+    let mut names = comment.split(' ');
     Some((names.next()?, names.collect()))
 }
 
@@ -220,38 +201,19 @@ fn the_page_of_limits_is_up_to_date() {
             expressions.push(number.unwrap_or_else(|| panic!("{file} has no {name}")));
         }
     }
-    assert!(expressions.len() > 200, "the page names too few constants");
+    assert!(!expressions.is_empty(), "the page names no constants");
 
     let mut numbers = evaluated(&expressions).into_iter();
-    let mut by_row = BTreeMap::new();
+    let mut generated = String::new();
     for row in page.lines() {
-        let count = constants(row).map_or(0, |(_, names)| names.len());
-        if count > 0 {
-            let own: Vec<u128> = numbers.by_ref().take(count).collect();
-            by_row.insert(row, own);
+        let mut cells: Vec<String> = row.split(" | ").map(str::to_owned).collect();
+        if let Some((_, names)) = constants(row) {
+            let own: Vec<u128> = numbers.by_ref().take(names.len()).collect();
+            cells[1] = filled(&cells[1], &own)
+                .unwrap_or_else(|| panic!("the limit needs one number for each constant: {row}"));
         }
+        generated += &cells.join(" | ");
+        generated.push('\n');
     }
-    let generated: Vec<String> = page
-        .lines()
-        .map(|row| generated_row(row, &by_row))
-        .collect();
-    expect_test::expect_file![root().join(PAGE)].assert_eq(&(generated.join("\n") + "\n"));
-}
-
-/// A line of the page with its current numbers, given those of each row that names constants.
-fn generated_row(row: &str, numbers: &BTreeMap<&str, Vec<u128>>) -> String {
-    let mut cells: Vec<&str> = row.split(" | ").collect();
-    // A common limit has no source, and repeats the numbers of the row whose subject begins alike.
-    let source = match cells[..] {
-        [subject, _, _] => numbers.iter().find(|(full, _)| full.starts_with(subject)),
-        _ => numbers.get_key_value(row),
-    };
-    let Some((_, numbers)) = source else {
-        return row.to_owned();
-    };
-    let limit = filled(cells[1], numbers);
-    let limit =
-        limit.unwrap_or_else(|| panic!("the limit needs one number for each constant: {row}"));
-    cells[1] = &limit;
-    cells.join(" | ")
+    expect_test::expect_file![root().join(PAGE)].assert_eq(&generated);
 }

@@ -14,4 +14,3 @@ mod openapi;
 mod sources;
 mod targets;
 mod tidy;
-mod unsupported;

@@ -61,29 +61,18 @@ async fn an_unknown_annotation_is_refused_with_the_nearest_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_documented_annotation_is_refused() {
+async fn every_documented_annotation_is_accepted_and_has_its_place() {
     let cluster = cluster().await;
     let page = include_str!("../../../docs/reference/annotations.md");
     let (annotations, _) = page.split_once("\n## Labels").unwrap();
     let rows = annotations
         .lines()
         .filter_map(|row| row.strip_prefix("| [`"));
-    for name in rows.filter_map(|row| row.split('`').next()) {
-        let (code, text) = post(&cluster, "apply", &cron_job("/metadata", name, "1")).await;
-        assert_eq!(code, 200, "{name}: {text}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_place_of_every_documented_annotation_is_known() {
-    let cluster = cluster().await;
-    let page = include_str!("../../../docs/reference/annotations.md");
-    let (for_users, _) = page.split_once("## Annotations that Coracle sets").unwrap();
-    let rows = for_users.lines().filter_map(|row| row.strip_prefix("| [`"));
     let names: Vec<_> = rows.filter_map(|row| row.split('`').next()).collect();
     assert!(names.len() > 15, "{names:?}");
     for name in names {
-        let (_, text) = post(&cluster, "apply", &cron_job("/metadata", name, "1")).await;
+        let (code, text) = post(&cluster, "apply", &cron_job("/metadata", name, "1")).await;
+        assert_eq!(code, 200, "{name}: {text}");
         assert!(text.contains("it belongs"), "{name}: {text}");
     }
 }
