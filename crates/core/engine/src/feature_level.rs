@@ -21,9 +21,11 @@ use crate::{Input, Output, ProposalId};
 /// This binary's feature level. It increases with every version that writes data or sends a message
 /// that its predecessor cannot read.
 ///
-/// Released versions have had the levels 2, 3, 1 and 4, in that order. This one reads the data of
-/// all of them.
-pub const FEATURE_LEVEL: u32 = 5;
+/// Released versions have had the levels 2, 3, 1, 4 and 5, in that order. This one reads the data
+/// of all of them.
+pub const FEATURE_LEVEL: u32 = 6;
+/// From this level on, members complete the restore of a namespace from its stored record.
+pub const RESTORES_LEVEL: u32 = 6;
 /// From this level on, the writer of a database can be asked to share a barrier.
 pub const SHARED_BARRIERS_LEVEL: u32 = 5;
 /// How often a member proposes its level until the record has it, and how often the leader checks

@@ -34,7 +34,9 @@ pub use cluster_record::{CLUSTERS, ClusterRecord, PublicKeys};
 pub use control_plane::{
     ControlPlane, ControlPlaneOptions, Restored, SNAPSHOT_AFTER_BYTES, default_controllers,
 };
-pub use feature_level::{FEATURE_LEVEL, NewerLevel, SHARED_BARRIERS_LEVEL, check_level};
+pub use feature_level::{
+    FEATURE_LEVEL, NewerLevel, RESTORES_LEVEL, SHARED_BARRIERS_LEVEL, check_level,
+};
 pub use inbox::{InboxOrder, Priority};
 pub use input::{CLOCK_DRIFT_MAX, Input, ProposalId, clock_jumped};
 pub use leader::action::ActionId;
