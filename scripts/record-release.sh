@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# record-release.sh BINARY [NAME]: saves a data directory and a backup of that release in tests/releases, under its version or NAME.
+# record-release.sh BINARY [NAME]: saves a data directory, a backup and the scheduled backups of that release in tests/releases, under its version or NAME.
 # `tests/e2e/membership/releases.rs` starts each later version on both. An archive is never recorded again.
 #
 # The archive has the keys of a cluster that never served anybody. The cluster runs in a network namespace, so it stores no address of this machine.
@@ -16,13 +16,9 @@ unset KUBECONFIG XDG_CONFIG_HOME XDG_DATA_HOME
 cd "$HOME"
 trap '"$program" down --data-dir data &>/dev/null || true; rm -rf "$HOME"' EXIT
 
-# The first releases have no schedule.
-schedule=()
-if [[ $("$program" up --help) == *--backup-dir* ]]; then
-    mkdir backups
-    # The test starts the member in another directory, where this path leads to its own `backups`.
-    schedule=(--backup-dir /proc/self/cwd/backups --backup-every 72h --backup-keep 7)
-fi
+mkdir backups
+# The test starts the member in another directory, where this path leads to its own `backups`.
+schedule=(--backup-dir /proc/self/cwd/backups --backup-every 72h --backup-keep 7)
 "$program" up -d --name desk --data-dir data --docker off --host-network off "${schedule[@]}"
 "$program" keys replace --yes
 echo '(module (func (export "_start")))' >empty.wat
@@ -62,6 +58,14 @@ spec:
       containers: [{name: plugin, image: "$image", imagePullPolicy: Never}]
 END
 
+# The member keeps an undo in which the price is 3.
+"$program" apply -f - <<<'{apiVersion: v1, kind: Namespace, metadata: {name: shop}}'
+until "$program" kv set -n shop prices tea 2; do ((SECONDS < 300)) || exit; sleep 1; done
+"$program" snapshot save shop.backup
+"$program" kv set -n shop prices tea 3
+curl --fail --silent --insecure -H "Authorization: Bearer $(<data/admin.token)" -H 'Content-Type: application/octet-stream' \
+    --data-binary @shop.backup 'https://127.0.0.1:6443/coracle/v1/namespaces/shop/restore?existing=replace'
+
 # An idle volume takes a checkpoint after 30 seconds. The last row is only in its log.
 "$program" sql pvc/orders "CREATE TABLE orders (item TEXT); INSERT INTO orders VALUES (printf('%.100000c', 'x'))"
 for _ in $(seq 120); do
@@ -72,9 +76,15 @@ done
 [ -n "$checkpoints" ]
 "$program" sql pvc/orders "INSERT INTO orders VALUES ('tea')"
 "$program" snapshot save backup
+# The latest scheduled backup has all of the above.
+saved() { "$program" snapshot inspect backups | grep -c ' yes '; }
+before=$(saved)
+"$program" settings --backup-every 5s
+until (($(saved) > before)); do ((SECONDS < 600)) || exit; sleep 1; done
+"$program" settings --backup-every 72h
 "$program" down --data-dir data
 # The test has another home.
 sed -i "s|^$HOME|..|" data/key-file
 rm -rf .config/coracle/keys/directories
 # Machine code is only a cache.
-tar --owner=0 --group=0 --sparse --exclude='*.coracle-code' --exclude='*.cwasm' -czf "$archive" .config backup data
+tar --owner=0 --group=0 --sparse --exclude='*.coracle-code' --exclude='*.cwasm' -czf "$archive" .config backup backups data
