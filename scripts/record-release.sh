@@ -17,8 +17,9 @@ cd "$HOME"
 trap '"$program" down --data-dir data &>/dev/null || true; rm -rf "$HOME"' EXIT
 
 mkdir backups
+echo 'correct horse battery' >passphrase
 # The test starts the member in another directory, where this path leads to its own `backups`.
-schedule=(--backup-dir /proc/self/cwd/backups --backup-every 72h --backup-keep 7)
+schedule=(--backup-dir /proc/self/cwd/backups --backup-passphrase-file passphrase --backup-every 72h --backup-keep 7)
 "$program" up -d --name desk --data-dir data --docker off --host-network off "${schedule[@]}"
 "$program" keys replace --yes
 echo '(module (func (export "_start")))' >empty.wat

@@ -8,6 +8,7 @@ pub(crate) mod fuse;
 pub(crate) mod interrupted_restores;
 pub(crate) mod kept_files;
 pub(crate) mod key_values;
+pub(crate) mod off_site;
 pub(crate) mod replicated_backups;
 pub(crate) mod replicated_claims;
 pub(crate) mod repositories;
@@ -24,6 +25,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     interrupted_restores::TESTS,
     kept_files::TESTS,
     key_values::TESTS,
+    off_site::TESTS,
     replicated_backups::TESTS,
     replicated_claims::TESTS,
     repositories::TESTS,

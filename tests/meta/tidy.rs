@@ -269,7 +269,7 @@ const OWN_WRITES: &[(&str, &str)] = &[
         "overwrites a lock file in place, which works on a full disk",
     ),
     (
-        "crates/driver/backup/src/repository/backend.rs",
+        "crates/driver/backup/src/repository/files.rs",
         "syncs new directories",
     ),
     ("crates/driver/server/src/audit.rs", "rotates a log"),

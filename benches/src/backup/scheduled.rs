@@ -43,6 +43,8 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let files = create_claim(&members[0]).await?;
     let nas = home.path().join("nas");
     fs::create_dir(&nas)?;
+    let passphrase = home.path().join("passphrase");
+    fs::write(&passphrase, "correct horse battery")?;
     restic(home.path(), &["init".as_ref()])?;
     let what = format!("a claim of {count} random files, each with");
     report.figure(&what, length as f64, "bytes", Target::None);
@@ -63,7 +65,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         let theirs = restic(home.path(), &["backup".as_ref(), &files])?;
         let stored = bytes_in(&nas)?;
         let sent = loopback_bytes()?;
-        let ours = back_up(&members, &nas).await?;
+        let ours = back_up(&members, &nas, &passphrase).await?;
 
         report.time(
             &format!("the {round} backup: CPU time of restic"),
@@ -130,7 +132,7 @@ async fn create_claim(node: &Node) -> anyhow::Result<PathBuf> {
 }
 
 /// Lets the first member save one backup.
-async fn back_up(members: &[Node], nas: &Path) -> anyhow::Result<Cost> {
+async fn back_up(members: &[Node], nas: &Path, passphrase: &Path) -> anyhow::Result<Cost> {
     let snapshots = || -> usize {
         let repositories = fs::read_dir(nas).into_iter().flatten().flatten();
         let files = repositories.flat_map(|it| {
@@ -157,11 +159,14 @@ async fn back_up(members: &[Node], nas: &Path) -> anyhow::Result<Cost> {
     };
     let schedule = |every: &str| {
         let mut settings = members[0].command();
-        output(
-            settings
-                .args(["settings", "--backup-every", every, "--backup-dir"])
-                .arg(nas),
-        )
+        settings
+            .args(["settings", "--backup-every", every, "--backup-dir"])
+            .arg(nas);
+        // Deriving its key is no part of a later backup's cost.
+        if snapshots().is_empty() {
+            settings.arg("--backup-passphrase-file").arg(passphrase);
+        }
+        output(&mut settings)
     };
     let progress = async || {
         let api = &members[0].api;

@@ -4,32 +4,48 @@ use std::path::{Path, absolute};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle::cli;
+use coracle::{Cluster, cli};
 use coracle_base::human_duration;
 use coracle_routes::table::{EndBackupSchedule, GetStatus, SetBackupSchedule};
 use coracle_routes::types::{ScheduleChange, StatusParameters};
 use coracle_why::BackupState;
 
 use crate::args::Backups;
+use crate::backup_key::passphrase;
 use crate::connection::Connection;
 use crate::member_options::{self, Up};
 use crate::terminal::{note, print_line};
 
-/// Refuses a wrong directory before a member is started or installed for it.
-pub(crate) fn check_directory(options: &Backups, data_dir: Option<&Path>) -> Result<()> {
+/// Refuses wrong options before a member is started or installed for them.
+pub(crate) fn check(options: &Backups, data_dir: Option<&Path>) -> Result<()> {
     if let Some(directory) = &options.directory
         && !options.end_the_schedule()
     {
         cli::check_backup_directory(&absolute(directory)?, data_dir)?;
     }
+    if let Some(file) = &options.passphrase_file {
+        cli::backup::schedule::check_passphrase(&passphrase(file)?)?;
+    }
+    Ok(())
+}
+
+/// Refuses options that cannot begin a schedule.
+pub(crate) fn check_new(options: &Backups) -> Result<()> {
+    ensure!(
+        options.directory.is_none()
+            || options.end_the_schedule()
+            || options.passphrase_file.is_some(),
+        "--backup-dir needs --backup-passphrase-file, because the cluster's own key is lost with its machines"
+    );
     Ok(())
 }
 
 /// Moves the schedule that an earlier version has kept in a member's options into the cluster.
 /// After a failure the options stay, so the next start tries again.
-pub(crate) async fn migrate(connection: &Connection, data_dir: &Path) -> Result<()> {
+pub(crate) async fn migrate(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     let former = member_options::former_schedule(data_dir)?;
     if let Some(directory) = &former.directory {
+        let connection = Connection::in_process(cluster);
         let parameters = StatusParameters::default();
         match connection.call(GetStatus, &parameters, &()).await?.backups {
             Some(backups) => note(&format!(
@@ -38,7 +54,7 @@ pub(crate) async fn migrate(connection: &Connection, data_dir: &Path) -> Result<
                 backups.member,
                 backups.directory
             )),
-            None => apply(connection, &former).await?,
+            None => cli::adopt_backup_schedule(cluster, change_of(&former)?).await?,
         }
     }
     if former.are_given() {
@@ -75,16 +91,12 @@ pub(crate) async fn apply(connection: &Connection, options: &Backups) -> Result<
     }
     if options.end_the_schedule() {
         ensure!(
-            options.every_seconds.is_none() && options.keep.is_none(),
-            "--backup-dir none ends the schedule, so it takes no --backup-every or --backup-keep"
+            !options.has_details(),
+            "--backup-dir none ends the schedule, so it takes no other option of backups"
         );
         return end(connection).await;
     }
-    let change = ScheduleChange {
-        directory: options.directory.as_deref().map(path_text).transpose()?,
-        every_seconds: options.every_seconds,
-        keep: options.keep,
-    };
+    let change = change_of(options)?;
     let backups = connection.call(SetBackupSchedule, &(), &change).await;
     let backups = backups.context("cannot schedule backups")?;
     if backups.state != BackupState::Active {
@@ -98,8 +110,21 @@ pub(crate) async fn apply(connection: &Connection, options: &Backups) -> Result<
         human_duration(Duration::from_secs(backups.every_seconds)),
         backups.keep
     ));
-    print_line("Keep a copy of their key elsewhere; `coracle status` shows its path.");
+    if options.passphrase_file.is_some() {
+        print_line("Keep the passphrase outside the cluster: a restore on a new machine needs it.");
+    }
+    print_line("`coracle status` shows whether the backups need attention.");
     Ok(())
+}
+
+fn change_of(options: &Backups) -> Result<ScheduleChange> {
+    let passphrase_file = options.passphrase_file.as_deref();
+    Ok(ScheduleChange {
+        directory: options.directory.as_deref().map(path_text).transpose()?,
+        every_seconds: options.every_seconds,
+        keep: options.keep,
+        passphrase: passphrase_file.map(passphrase).transpose()?,
+    })
 }
 
 async fn end(connection: &Connection) -> Result<()> {

@@ -8,7 +8,7 @@ pub use coracle_backup as backup;
 pub use coracle_backup::schedule::check_directory as check_backup_directory;
 pub use coracle_backup::{claim_in_backup, restore};
 pub use coracle_engine::FEATURE_LEVEL;
-use coracle_routes::types::ApplyParameters;
+use coracle_routes::types::{ApplyParameters, ScheduleChange};
 
 use crate::{ApplyOptions, Cluster, ClusterBuilder, Error, ErrorKind, Manifest};
 pub use coracle_credentials::tls::{CertificateRequest, Expiry};
@@ -50,6 +50,12 @@ pub fn accepts_joins(cluster: &Cluster) -> bool {
 /// Whether this process's member is a worker, which serves no API.
 pub fn is_worker(cluster: &Cluster) -> bool {
     cluster.server().replica.is_worker
+}
+
+/// Makes the schedule that an early version has kept in a member's options that of the cluster.
+pub async fn adopt_backup_schedule(cluster: &Cluster, change: ScheduleChange) -> Result<(), Error> {
+    cluster.server().adopt_backup_schedule(change).await?;
+    Ok(())
 }
 
 /// Returns the members as this process's connections show them, without contacting any. Only

@@ -169,9 +169,10 @@ fn a_member_is_added_and_removed_by_following_the_messages() {
     save.with("a.backup").run(&a).ok();
 
     fs::create_dir(a.path("backups")).unwrap();
-    let scheduled = coracle(&a, "settings --backup-dir backups").ok();
-    let status = Advice::at(&scheduled, "Keep a copy of their key elsewhere");
-    until_contains(".key", || status.run(&a).reported());
+    let schedule = format!("settings --backup-dir backups {}", a.passphrase_option());
+    let scheduled = coracle(&a, &schedule).ok();
+    let status = Advice::at(&scheduled, "` shows whether the backups need attention");
+    until_contains("last complete one", || status.run(&a).reported());
 }
 
 fn a_cargo_project_is_run_with_dev_instead_of_run() {

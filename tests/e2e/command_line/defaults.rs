@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Advice, Cluster, CommandOutput, Guest, Registry, eventually};
+use crate::harness::{Advice, Cluster, CommandOutput, Guest, PASSPHRASE, Registry, eventually};
 use crate::tests;
 
 tests! {
@@ -121,6 +121,10 @@ fn a_new_claim_is_replicated_and_an_existing_one_keeps_its_class() {
         status.contains("No scheduled backup: default/web."),
         "{status}"
     );
+    let _disk = cluster.other_disk("nas");
+    cluster.write("passphrase", PASSPHRASE);
+    let schedule = Advice::at(&status, "Schedule backups with").fill("DIR", "nas");
+    schedule.fill("FILE", "passphrase").run(&cluster).ok();
 
     let old = format!("{WEB} --name old --volume /data");
     coracle(&cluster, &format!("{old} --volume-class local")).ok();

@@ -8,7 +8,7 @@ use coracle::health::Section;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{Browser, Embedded, Guest, Notes, eventually, isolate_network};
+use crate::harness::{Browser, Embedded, Guest, Notes, PASSPHRASE, eventually, isolate_network};
 use crate::tests;
 
 // It runs alone for the same reason as the other tests with a browser.
@@ -145,7 +145,9 @@ impl Scene {
         let directory = cluster.path("backups");
         fs::create_dir(&directory).unwrap();
         let every = Duration::from_secs(1);
-        let scheduling = cluster.cluster().schedule_backups(&directory, every, 2);
+        let scheduling = cluster
+            .cluster()
+            .schedule_backups(&directory, PASSPHRASE, every, 2);
         cluster.block_on(scheduling).unwrap();
         fs::rename(&directory, cluster.path("unplugged")).unwrap();
     }

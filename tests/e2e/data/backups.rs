@@ -8,7 +8,9 @@ use serde_json::json;
 
 use super::kept_files::{local_claim, until_kept};
 use crate::harness::machines::{self, token};
-use crate::harness::{Advice, Cluster, CommandOutput, Notes, Options, eventually, program};
+use crate::harness::{
+    Advice, Cluster, CommandOutput, Notes, Options, PASSPHRASE, eventually, program,
+};
 use crate::tests;
 
 tests! {
@@ -283,11 +285,17 @@ fn scheduled_backups_are_pruned_and_a_lost_directory_is_reported() {
     cluster.write("backups/mine.backup", "");
     let address = format!("{}:0", cluster.ip());
     let option = format!("--backup-dir={}", directory.display());
+    check_has(
+        &run(&cluster, &format!("up {option}")).fails(),
+        "needs --backup-passphrase-file",
+    );
+    let passphrase = cluster.passphrase_option();
     cluster.start(&[
         "--listen",
         &address,
         "--name=a",
         &option,
+        &passphrase,
         "--backup-every=1s",
         "--backup-keep=2",
     ]);
@@ -350,10 +358,11 @@ fn until_status_has(cluster: &Cluster, text: &str) -> CommandOutput {
 }
 
 fn the_schedule_outlives_its_member_and_every_member_reports_it() {
-    let [a, b, c] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
+    let [a, b, mut c] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
     let directory = a.path("nas");
-    fs::create_dir(&directory).unwrap();
-    let schedule = json!({"directory": directory, "everySeconds": 1, "keep": 1});
+    let _disk = a.other_disk("nas");
+    let schedule =
+        json!({"directory": directory, "passphrase": PASSPHRASE, "everySeconds": 1, "keep": 1});
     let set = c.http().json("PUT", SCHEDULE, &schedule).ok().json();
     assert_eq!(set["member"], "c");
     until_status_has(&a, "last complete one");
@@ -369,6 +378,8 @@ fn the_schedule_outlives_its_member_and_every_member_reports_it() {
         until_status_has(member, text).needs_attention("Backups");
     }
 
+    // Until then, a lock that it has left on the unplugged disk is not stale.
+    c.wait_for_exit();
     let of_c = complete_backups(&c, &a.path("unplugged"));
     assert!(!of_c.is_empty());
     fs::rename(a.path("unplugged"), &directory).unwrap();
@@ -388,9 +399,10 @@ fn the_schedule_outlives_its_member_and_every_member_reports_it() {
 fn a_restore_drill_leaves_the_scheduled_backups_of_the_real_cluster_alone() {
     let real = cluster_on_node_a();
     let directory = real.path("nas");
-    fs::create_dir(&directory).unwrap();
+    let _disk = real.other_disk("nas");
     let nas = directory.display();
-    let schedule = format!("settings --backup-dir {nas} --backup-keep 1");
+    let passphrase = real.passphrase_option();
+    let schedule = format!("settings --backup-dir {nas} {passphrase} --backup-keep 1");
     check_has(&run(&real, &schedule).ok(), "every 12h, and keeps 1");
     until_status_has(&real, "last complete one");
     let originals = complete_backups(&real, &directory);
@@ -426,6 +438,14 @@ fn only_an_administrator_can_schedule_backups_and_only_in_a_safe_directory() {
         (json!({"directory": "nas"}), "absolute path"),
         (json!({"directory": cluster.path("nas")}), "no directory"),
         (json!({"directory": cluster.data_dir()}), "inside the data"),
+        (
+            json!({"directory": cluster.directory()}),
+            "needs a passphrase",
+        ),
+        (
+            json!({"directory": cluster.directory(), "passphrase": "short"}),
+            "at least 8 bytes",
+        ),
         (json!({"folder": "/"}), "unknown field"),
     ] {
         let response = cluster.http().json("PUT", SCHEDULE, &change);
@@ -526,15 +546,16 @@ fn a_claim_that_waits_for_its_restore_is_missing_from_a_backup_instead_of_empty(
         check_has(&run(&cluster, &restore).fails(), "has no files");
     }
 
-    // A new schedule finds the incomplete backup of an earlier one, but not its reason.
+    // A new schedule finds the incomplete backup of an earlier one, and learns the reason again.
     fs::create_dir(cluster.path("nas")).unwrap();
-    run(&cluster, "settings --backup-dir nas").ok();
+    let schedule = format!("settings --backup-dir nas {}", cluster.passphrase_option());
+    run(&cluster, &schedule).ok();
     until_status_has(&cluster, "it lacks the claim");
     run(&cluster, "settings --backup-dir none").ok();
-    run(&cluster, "settings --backup-dir nas").ok();
-    let status = || run(&cluster, "status").reported();
-    let inspect = Advice::awaited(status, "it is incomplete; `coracle snapshot inspect");
-    let inspect = inspect.with("nas");
+    run(&cluster, &schedule).ok();
+    until_status_has(&cluster, "it lacks the claim");
+    let unknown = run(&cluster, "snapshot inspect nas/00000000").fails();
+    let inspect = Advice::at(&unknown, "` lists the backups");
     check_has(&inspect.run(&cluster).ok(), "claim default/local: it was");
 }
 

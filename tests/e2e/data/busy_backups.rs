@@ -205,8 +205,12 @@ fn a_member_thaws_a_container_that_it_has_left_frozen() {
 fn a_scheduled_backup_with_an_unreadable_claim_is_incomplete_and_replaces_no_complete_one() {
     let backups = tempfile::tempdir().unwrap();
     let directory = backups.path().to_str().unwrap();
-    let schedule = ["--backup-every", "2s", "--backup-keep", "1"];
-    let cluster = named(&[&["a", "--backup-dir", directory], &schedule[..]].concat());
+    let cluster = named(&["a"]);
+    let passphrase = cluster.passphrase_option();
+    let schedule = ["--backup-every=2s", "--backup-keep=1", &passphrase];
+    cluster
+        .coracle(&[&["settings", "--backup-dir", directory], &schedule[..]].concat())
+        .ok();
     let names = |is_incomplete: bool| -> Vec<String> {
         eventually("the backups are listed", || {
             let all = cluster.scheduled_backups(backups.path());

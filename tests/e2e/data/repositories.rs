@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::harness::{
-    Cluster, CommandOutput, Notes, Options, Scheduled, eventually, finish, machines,
+    Advice, Cluster, CommandOutput, Notes, Options, Scheduled, eventually, finish, machines,
 };
 use crate::tests;
 
@@ -17,13 +17,15 @@ tests! {
     a_restore_does_not_pass_over_a_backup_that_it_cannot_read: [],
     the_next_backup_gives_restic_its_lost_key_file_back: [Program("restic")],
     a_backup_stops_before_it_fills_the_disk_of_the_data: [Root],
+    expired_backups_make_room_on_a_full_disk: [Root],
+    a_schedule_needs_attention_until_its_backups_would_survive_the_machine: [],
 }
 
-fn run(cluster: &Cluster, line: &str) -> CommandOutput {
+pub(super) fn run(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.coracle(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn cluster_on_node_a() -> Cluster {
+pub(super) fn cluster_on_node_a() -> Cluster {
     let cluster = Cluster::with(&Options {
         arguments: &["--name", "a"],
         ..Options::default()
@@ -35,14 +37,14 @@ fn cluster_on_node_a() -> Cluster {
 /// Lets the schedule save at least one more backup, and returns the last. It may have begun during
 /// the call before.
 #[track_caller]
-fn back_up(cluster: &Cluster) -> Scheduled {
+pub(super) fn back_up(cluster: &Cluster) -> Scheduled {
     let list = || cluster.scheduled_backups(&cluster.path("nas"));
     let earlier = list();
-    run(
-        cluster,
-        "settings --backup-dir nas --backup-every 2s --backup-keep 100",
-    )
-    .ok();
+    let has_schedule = status_of(cluster)["backups"].is_object();
+    let passphrase = (!has_schedule).then(|| cluster.passphrase_option());
+    let schedule = "settings --backup-dir nas --backup-every 2s --backup-keep 100";
+    let arguments = schedule.split(' ').chain(passphrase.as_deref());
+    cluster.coracle(&arguments.collect::<Vec<_>>()).ok();
     eventually("a backup is complete", || {
         let newest = list()
             .pop()
@@ -54,18 +56,23 @@ fn back_up(cluster: &Cluster) -> Scheduled {
 }
 
 /// Begins a schedule that saves one backup now, and no other during the test.
-fn first_backup(cluster: &Cluster) -> Scheduled {
-    run(cluster, "settings --backup-dir nas").ok();
+pub(super) fn first_backup(cluster: &Cluster) -> Scheduled {
+    let passphrase = cluster.passphrase_option();
+    run(cluster, &format!("settings --backup-dir nas {passphrase}")).ok();
     cluster.wait("a backup is complete", "/coracle/v1/status", |status| {
         status["backups"]["lastComplete"].is_string()
     });
     cluster.scheduled_backups(&cluster.path("nas")).remove(0)
 }
 
+/// Unlike the test's HTTP client, the command follows a replacement of the keys.
+fn status_of(cluster: &Cluster) -> serde_json::Value {
+    serde_json::from_str(&run(cluster, "status -o json").reported()).unwrap()
+}
+
 fn key_file(cluster: &Cluster) -> PathBuf {
     eventually("the status names the key", || {
-        let status = run(cluster, "status -o json").stdout;
-        let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+        let status = status_of(cluster);
         let path = status["backups"]["keyFile"].as_str().map(PathBuf::from);
         path.ok_or(status["backups"].clone())
     })
@@ -75,14 +82,19 @@ fn restic(cluster: &Cluster, repository: &str, arguments: &str) -> String {
     let keys = fs::read_to_string(key_file(cluster)).unwrap();
     let mut restic = Command::new("restic");
     restic.env("RESTIC_PASSWORD", keys.lines().nth(1).unwrap());
-    restic.args(["--no-cache", "--repo", &format!("nas/{repository}")]);
+    restic.args([
+        "--no-cache",
+        "--retry-lock=1m",
+        "--repo",
+        &format!("nas/{repository}"),
+    ]);
     restic
         .args(arguments.split(' '))
         .current_dir(cluster.directory());
     finish(restic).ok()
 }
 
-fn fill(directory: &Path) {
+pub(super) fn fill(directory: &Path) {
     fs::create_dir(directory.join("album")).unwrap();
     for number in 0..20 {
         let photo: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..))
@@ -281,11 +293,26 @@ fn the_next_backup_gives_restic_its_lost_key_file_back() {
     back_up(&cluster);
     back_up(&cluster);
     restic(&cluster, &repository, "snapshots");
-    assert_eq!(fs::read_dir(keys).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(keys).unwrap().count(), 2);
+    run(
+        &cluster,
+        "snapshot inspect nas --passphrase-file passphrase",
+    )
+    .ok();
 }
 
 /// A small file system, which is unmounted at the end.
 struct Disk(PathBuf);
+
+impl Disk {
+    fn at(place: &Path, mebibytes: u32) -> Self {
+        let mut mount = Command::new("mount");
+        let size = format!("size={mebibytes}m");
+        mount.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(place);
+        finish(mount).ok();
+        Self(place.to_owned())
+    }
+}
 
 impl Drop for Disk {
     fn drop(&mut self) {
@@ -295,12 +322,7 @@ impl Drop for Disk {
 
 fn a_backup_stops_before_it_fills_the_disk_of_the_data() {
     let place = tempfile::tempdir().unwrap();
-    let disk = Disk(place.path().to_owned());
-    let mut mount = Command::new("mount");
-    mount
-        .args(["-t", "tmpfs", "-o", "size=200m", "tmpfs"])
-        .arg(&disk.0);
-    finish(mount).ok();
+    let disk = Disk::at(place.path(), 200);
     let mut cluster = Cluster::not_started();
     fs::create_dir(disk.0.join("data")).unwrap();
     fs::create_dir(disk.0.join("nas")).unwrap();
@@ -325,7 +347,11 @@ fn a_backup_stops_before_it_fills_the_disk_of_the_data() {
     );
     run(
         &cluster,
-        &format!("settings --backup-dir {}/nas", disk.0.display()),
+        &format!(
+            "settings --backup-dir {}/nas {}",
+            disk.0.display(),
+            cluster.passphrase_option()
+        ),
     )
     .ok();
     cluster.wait("the backup has failed", "/coracle/v1/status", |status| {
@@ -339,4 +365,105 @@ fn a_backup_stops_before_it_fills_the_disk_of_the_data() {
     cluster.wait("a backup is complete", "/coracle/v1/status", |status| {
         status["backups"]["lastComplete"].is_string()
     });
+}
+
+fn expired_backups_make_room_on_a_full_disk() {
+    let cluster = cluster_on_node_a();
+    let _disk = Disk::at(&cluster.path("nas"), 16);
+    super::off_site::claim_with(&cluster, "local", "photos", |seed| {
+        fs::write(seed.join("album"), "").unwrap();
+    });
+    let volume = cluster.field("pvc/photos", "/spec/volumeName");
+    let album = cluster.data_dir().join(format!("volumes/{volume}/album"));
+    let change_album = || {
+        let mut bytes = vec![0; 4 << 20];
+        fastrand::fill(&mut bytes);
+        fs::write(cluster.path("album"), &bytes).unwrap();
+        fs::rename(cluster.path("album"), &album).unwrap();
+        bytes
+    };
+    for _ in 0..3 {
+        change_album();
+        back_up(&cluster);
+        back_up(&cluster);
+    }
+    let last = change_album();
+    run(&cluster, "settings --backup-every 1s").ok();
+    let failure = |status: &serde_json::Value| status["backups"]["failure"].to_string();
+    let status = cluster.wait("the disk is full", "/coracle/v1/status", |status| {
+        failure(status).contains("No space left")
+    });
+    assert!(failure(&status).contains("--backup-keep"), "{status}");
+    // Another program takes the rest, so that not even a lock fits.
+    eventually("no byte is left", || {
+        let mut filler = File::options()
+            .create(true)
+            .append(true)
+            .open(cluster.path("nas/filler"));
+        let _ = std::io::copy(&mut std::io::repeat(1), filler.as_mut().unwrap());
+        let space = rustix::fs::statvfs(cluster.path("nas")).unwrap();
+        (space.f_bavail == 0).then_some(()).ok_or(space.f_bavail)
+    });
+
+    run(&cluster, "settings --backup-keep 1").ok();
+    cluster.wait("a backup fits again", "/coracle/v1/status", |status| {
+        status["backups"]["failure"].is_null()
+    });
+    run(&cluster, "settings --backup-dir none").ok();
+    eventually("the last backup restores", || {
+        let restored = run(&cluster, "snapshot restore nas --data-dir drill");
+        (restored.code == Some(0)).then_some(()).ok_or(restored)
+    });
+    assert!(fs::read(cluster.path(&format!("drill/volumes/{volume}/album"))).unwrap() == last);
+}
+
+fn a_schedule_needs_attention_until_its_backups_would_survive_the_machine() {
+    let cluster = cluster_on_node_a();
+    let refusal = run(&cluster, "settings --backup-dir nas").fails();
+    assert!(refusal.contains("needs a passphrase"), "{refusal}");
+    first_backup(&cluster);
+    let until_healthy = || {
+        eventually("the backups are safe", || {
+            let status = run(&cluster, "status");
+            let is_safe = status.code == Some(0) && status.stdout.contains("last complete one");
+            is_safe.then_some(()).ok_or(status)
+        });
+    };
+    let status = || run(&cluster, "status").reported();
+
+    let elsewhere = Advice::awaited(status, "Choose a directory on another disk");
+    run(&cluster, "status").needs_attention("Backups");
+    fs::remove_dir_all(cluster.path("nas")).unwrap();
+    let _disk = cluster.other_disk("usb");
+    elsewhere.fill("DIR", "usb").run(&cluster).ok();
+    until_healthy();
+    let list = || cluster.scheduled_backups(&cluster.path("usb"));
+    let earlier = list().remove(0);
+
+    // A stolen machine must not be able to give the new key a passphrase.
+    let replaced = run(&cluster, "keys replace --yes").ok();
+    assert_eq!(status_of(&cluster)["backups"]["needsPassphrase"], true);
+    run(&cluster, "status").needs_attention("Backups");
+    cluster.write("second", "\u{feff}another passphrase \r\n");
+    let again = Advice::at(&replaced, "A backup schedule needs a passphrase again");
+    again.fill("FILE", "second").run(&cluster).ok();
+    until_healthy();
+    eventually("a backup has the new key", || {
+        let newest = list().pop();
+        newest
+            .filter(|it| it.repository != earlier.repository)
+            .ok_or(())
+    });
+
+    cluster.write("clean", "another passphrase");
+    let open = |backup: &str, file: &str| {
+        run(
+            &cluster,
+            &format!("snapshot inspect {backup} --passphrase-file {file}"),
+        )
+    };
+    open("usb", "clean").ok();
+    open(&format!("usb/{}", earlier.id), "clean").ok();
+    let refusal = open("usb", "passphrase").fails();
+    assert!(refusal.contains("may have later backups"), "{refusal}");
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Guest, eventually, finish, program};
+use crate::harness::{Advice, Cluster, Guest, PASSPHRASE, eventually, finish, program};
 use crate::tests;
 
 tests! {
@@ -13,6 +13,7 @@ tests! {
     the_backup_of_each_release_restores_whole: [Program("tar")],
     the_namespace_in_the_backup_of_each_release_restores_whole: [Program("tar")],
     a_volume_of_each_release_is_exported_without_its_cluster: [Program("tar")],
+    a_schedule_from_before_the_passphrase_restores_and_asks_for_one: [Program("tar")],
     the_first_archive_opens: [Program("tar")],
 }
 
@@ -100,6 +101,33 @@ fn a_volume_of_each_release_is_exported_without_its_cluster() {
     }
 }
 
+fn a_schedule_from_before_the_passphrase_restores_and_asks_for_one() {
+    let mut cluster = unpack("3c4f8090", "data");
+    let saved = unpack("3c4f8090", "backups");
+    std::fs::rename(saved.path("backups"), cluster.path("backups")).expect("it is empty");
+    let listed = cluster.scheduled_backups(&cluster.path("backups")).pop();
+    let latest = listed.expect("the release has saved some");
+    start(&mut cluster);
+    let status = || cluster.coracle(&["status"]).reported();
+    let advice = Advice::awaited(status, "Give them a passphrase that you keep elsewhere");
+    cluster.write("secret", PASSPHRASE);
+    advice.fill("FILE", "secret").run(&cluster).ok();
+
+    let mut new = Cluster::not_started();
+    new.write("secret", PASSPHRASE);
+    let open = |command: &[&str], id: &str| {
+        let backup = cluster.path("backups").join(id).display().to_string();
+        new.coracle(&[command, &[&backup, "--passphrase-file=secret"]].concat())
+    };
+    eventually("the passphrase opens the directory", || {
+        let inspected = open(&["snapshot", "inspect"], "");
+        (inspected.code == Some(0)).then_some(()).ok_or(inspected)
+    });
+    open(&["snapshot", "restore", "--data-dir=data"], &latest.id).ok();
+    start(&mut new);
+    read_everything(&new);
+}
+
 /// This archive has only the objects of `objects.yaml`, an image and a local claim.
 fn the_first_archive_opens() {
     for part in ["data", "backup"] {
@@ -123,7 +151,7 @@ fn unpack(release: &str, part: &str) -> Cluster {
     tar.args(["-xzf", &archive, ".config", part]);
     tar.current_dir(cluster.directory());
     finish(tar).ok();
-    std::fs::create_dir(cluster.path("backups")).expect("the directory is created");
+    std::fs::create_dir_all(cluster.path("backups")).expect("the directory is created");
     cluster
 }
 

@@ -9,7 +9,7 @@ use super::failure::{Kind, Result};
 use super::session::{SPARE, Session};
 use super::stats::Outcome;
 use super::step::Step;
-use crate::harness::{Scheduled, commits_in, scheduled_in};
+use crate::harness::{PASSPHRASE, Scheduled, commits_in, scheduled_in};
 
 /// The directory of the scheduled backups, beside the home directories.
 pub(super) const SCHEDULED: &str = "backups";
@@ -39,7 +39,13 @@ impl Session<'_> {
         let earlier = self.scheduled()?;
         let directory = self.directory.join(SCHEDULED);
         let schedule = SCHEDULES[step.variant % SCHEDULES.len()];
-        let verb = format!("up --backup-dir {} {schedule}", directory.display());
+        let passphrase = self.directory.join("passphrase");
+        fs::write(&passphrase, PASSPHRASE).expect("a file is written");
+        let verb = format!(
+            "up --backup-dir {} --backup-passphrase-file {} {schedule}",
+            directory.display(),
+            passphrase.display()
+        );
         let outcome = self.attempt_start(step, machine, &verb)?;
         if outcome == Outcome::Succeeded {
             self.with_visitor(machine, |session| {

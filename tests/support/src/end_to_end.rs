@@ -24,7 +24,7 @@ pub mod tenant;
 pub mod user;
 
 pub use advice::Advice;
-pub use backups::{Scheduled, scheduled_in};
+pub use backups::{PASSPHRASE, Scheduled, scheduled_in};
 pub use browser::{Browser, isolate_network};
 pub use cluster::{Cluster, Options};
 pub use embedded::Embedded;

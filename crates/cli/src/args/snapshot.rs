@@ -76,7 +76,7 @@ pub(crate) struct BackupKey {
     /// The backup key of the saved cluster. Defaults to the keys that this machine has
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
-    /// A file with the passphrase that the backup was saved with
+    /// A file with the passphrase of the backup or its schedule
     #[arg(long, value_name = "FILE")]
     pub(crate) passphrase_file: Option<PathBuf>,
 }
@@ -98,6 +98,14 @@ pub(crate) struct Backups {
     /// keeps the schedule until it is given `none`
     #[arg(id = "backup_dir", long = "backup-dir", value_name = "DIR")]
     pub(crate) directory: Option<PathBuf>,
+    /// A file with the passphrase that opens the backups when all machines are lost. A new schedule
+    /// needs it. Keep the passphrase outside the cluster
+    #[arg(
+        id = "backup_passphrase_file",
+        long = "backup-passphrase-file",
+        value_name = "FILE"
+    )]
+    pub(crate) passphrase_file: Option<PathBuf>,
     /// The time between backups. Defaults to 12h
     #[arg(id = "backup_every", long = "backup-every", value_name = "TIME", value_parser = seconds)]
     pub(crate) every_seconds: Option<u64>,
@@ -114,7 +122,12 @@ impl Backups {
     pub(crate) const NONE: &str = "none";
 
     pub(crate) fn are_given(&self) -> bool {
-        self.directory.is_some() || self.every_seconds.is_some() || self.keep.is_some()
+        self.directory.is_some() || self.has_details()
+    }
+
+    /// Whether any option but the directory is given.
+    pub(crate) fn has_details(&self) -> bool {
+        self.passphrase_file.is_some() || self.every_seconds.is_some() || self.keep.is_some()
     }
 
     pub(crate) fn end_the_schedule(&self) -> bool {

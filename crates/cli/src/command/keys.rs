@@ -120,6 +120,9 @@ async fn replace(selector: &ClusterSelector, yes: bool) -> Result<()> {
         "Run `coracle user add` again for each user, and save a new backup: an earlier one restores the old keys.",
     );
     print_line("Backups get a new key too. `coracle snapshot save` prints its path; keep a copy.");
+    print_line(
+        "A backup schedule needs a passphrase again: coracle settings --backup-passphrase-file FILE",
+    );
     Ok(())
 }
 

@@ -209,8 +209,10 @@ fn backup_lines(backups: &Backups, now: SystemTime) -> Vec<String> {
     if let Some(data) = &backups.left_out {
         lines.push(format!("they leave out {data}"));
     }
-    if let Some(path) = &backups.key_file {
-        lines.push(format!("keep a copy of their key, {path}"));
+    if let Some(lack) = &backups.awaits_upgrade {
+        lines.push(format!(
+            "the next complete one waits until all members are upgraded: {lack}"
+        ));
     }
     lines
 }

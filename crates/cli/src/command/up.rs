@@ -87,7 +87,7 @@ async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         None => up,
     };
     if !up.machine.background.is_service() {
-        backup_schedule::check_directory(&up.backups, data_dir.as_deref())?;
+        backup_schedule::check(&up.backups, data_dir.as_deref())?;
     }
     // Starting and serving share one signal listener, because tokio drops a signal that arrives
     // between two listeners.
@@ -98,6 +98,9 @@ async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         && data_dir
             .as_ref()
             .is_none_or(|directory| !directory.join(coracle_disk::MARK).exists());
+    if is_first {
+        backup_schedule::check_new(&up.backups)?;
+    }
     let cluster = start(
         &up,
         joining,

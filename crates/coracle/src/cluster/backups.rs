@@ -21,8 +21,11 @@ impl Cluster {
     /// it survives restarts. If the member is removed, another one that has the same directory
     /// takes over. A restored cluster saves nothing until this is called again.
     ///
-    /// [`Self::status`] reports failures, and the path of the backups' key. Keep a copy of that key
-    /// elsewhere.
+    /// `passphrase` and the directory are all that [`restore_backup`](crate::restore_backup) needs
+    /// on an empty machine, so keep the passphrase outside the cluster. The cluster does not store
+    /// it, and needs it again after its keys have been replaced.
+    ///
+    /// [`Self::status`] reports that, failures, and a directory on the disk of the data.
     ///
     /// ```
     /// # #[tokio::main]
@@ -33,7 +36,7 @@ impl Cluster {
     /// # let temporary = tempfile::tempdir()?;
     /// # let directory = temporary.path();
     /// let cluster = Cluster::builder().nodes(0).data_dir(data.path()).start().await?;
-    /// cluster.schedule_backups(directory, Duration::from_hours(12), 5).await?;
+    /// cluster.schedule_backups(directory, "correct horse battery", Duration::from_hours(12), 5).await?;
     ///
     /// let backups = cluster.status().await?.backups;
     /// assert_eq!(backups.map(|backups| backups.keep), Some(5));
@@ -44,11 +47,13 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the directory does not exist or is inside the data directory, if `every` is not
-    /// between a second and 365 days, or if `keep` is not between 1 and 10,000. It also fails if
-    /// this process is a worker, or if the cluster is in memory or has no leader.
+    /// between a second and 365 days, if `keep` is not between 1 and 10,000, or if the passphrase
+    /// has fewer than 8 bytes. It also fails without the feature `scheduled-backups`, if this
+    /// process is a worker, or if the cluster is in memory or has no leader.
     pub async fn schedule_backups(
         &self,
         directory: &Path,
+        passphrase: &str,
         every: Duration,
         keep: u64,
     ) -> ClusterResult<()> {
@@ -62,6 +67,7 @@ impl Cluster {
             directory: Some(text),
             every_seconds: Some(every.as_secs()),
             keep: Some(keep),
+            passphrase: Some(passphrase.to_owned()),
         };
         self.server().schedule_backups(None, change).await?;
         Ok(())

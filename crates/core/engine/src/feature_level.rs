@@ -26,6 +26,11 @@ use crate::{Input, Output, ProposalId};
 pub const FEATURE_LEVEL: u32 = 6;
 /// From this level on, members complete the restore of a namespace from its stored record.
 pub const RESTORES_LEVEL: u32 = 6;
+/// From this level on, a backup captures the volumes of other members in steps. Members below it
+/// and those that have it cannot save each other's volumes.
+pub(crate) const CAPTURES_LEVEL: u32 = 5;
+/// From this level on, every member keeps the passphrase of the backup schedule.
+pub(crate) const BACKUP_PASSPHRASE_LEVEL: u32 = 6;
 /// From this level on, the writer of a database can be asked to share a barrier.
 pub const SHARED_BARRIERS_LEVEL: u32 = 5;
 /// How often a member proposes its level until the record has it, and how often the leader checks

@@ -36,8 +36,8 @@ use serde_json::{Value, json};
 pub use self::aggregator::{Availability, SweepCall, Sweeper};
 pub use self::backups::{
     BACKUP_SCHEDULES, BackupCall, BackupOutcome, BackupPlace, BackupPlan, BackupProgress,
-    BackupSchedule, ChangeSchedule, PlanChange, SavedBackup, ScheduleState, ScheduledBackups,
-    Series, StoredBackup,
+    BackupSchedule, ChangeSchedule, Listing, PassphraseKey, PlanChange, SavedBackup, ScheduleState,
+    ScheduledBackups, Series, StoredBackup,
 };
 pub use self::departures::Departures;
 pub(crate) use self::image_copies::write_image;

@@ -122,7 +122,7 @@ pub(crate) fn without_backup(view: &AuthorizedView<'_>, namespace: &str) -> Opti
     (!names.is_empty()).then(|| {
         format!(
             "No scheduled backup: {}. Copies do not undo a mistake or a program's bug. \
-             Schedule backups with: coracle settings --backup-dir DIR",
+             Schedule backups with: coracle settings --backup-dir DIR --backup-passphrase-file FILE",
             listed(names)
         )
     })

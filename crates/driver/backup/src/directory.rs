@@ -2,6 +2,8 @@
 //!
 //! One repository would not do. Its master key never changes, so a stolen machine could open what
 //! is saved after `keys replace`. And several clusters may share a directory.
+//!
+//! Only the schedule relies on their names. The owner's copies may have any.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -12,6 +14,10 @@ use coracle_member_handle::Error;
 const PREFIX: &str = "restic-";
 /// How many digits of a cluster, a key, an incarnation or a backup are shown. restic shows as many.
 const DIGITS: usize = 8;
+
+/// The file in a repository with the path at which its member has the key file. A backup file has
+/// that in its header.
+pub(crate) const KEY_PATH: &str = "coracle-key-path";
 
 /// A backup in the directory of a schedule.
 #[derive(Clone, Debug)]
@@ -82,24 +88,42 @@ fn has_snapshots(repository: &Path) -> io::Result<bool> {
     }
 }
 
-/// Returns the repositories in a directory. One that has lost its configuration counts too, because
-/// it may have the latest backup.
-pub(crate) fn repositories_in(directory: &Path) -> io::Result<Vec<(Name, PathBuf)>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        found.extend(repository_at(entry?.path())?);
-    }
-    Ok(found)
+/// A directory that has a restic repository.
+#[derive(Clone, Debug)]
+pub(crate) struct Place {
+    pub(crate) path: PathBuf,
+    /// `None` unless it has the name that a schedule gives.
+    pub(crate) name: Option<Name>,
 }
 
-fn repository_at(path: PathBuf) -> io::Result<Option<(Name, PathBuf)>> {
-    let name = path.file_name().and_then(|it| Name::parse(it.to_str()?));
-    match name {
-        Some(name) if path.is_dir() && (has_config(&path)? || has_snapshots(&path)?) => {
-            Ok(Some((name, path)))
-        }
-        _ => Ok(None),
+impl Place {
+    fn at(path: PathBuf) -> io::Result<Option<Self>> {
+        let name = path.file_name().and_then(|it| Name::parse(it.to_str()?));
+        let place = Self { path, name };
+        let path = &place.path;
+        let is_repository = if place.is_from_schedule() {
+            // One that has lost its configuration counts too, because it may have the latest backup.
+            path.is_dir() && (has_config(path)? || has_snapshots(path)?)
+        } else {
+            let has_directory = |name| path.join(name).is_dir();
+            path.join("config").is_file() && ["keys", "snapshots"].into_iter().all(has_directory)
+        };
+        Ok(is_repository.then_some(place))
     }
+
+    /// Whether a schedule has created it, or the one whose files were copied. Of any other
+    /// repository, only the key tells whether it has backups.
+    pub(crate) fn is_from_schedule(&self) -> bool {
+        self.name.is_some() || self.path.join(KEY_PATH).is_file()
+    }
+}
+
+pub(crate) fn repositories_in(directory: &Path) -> io::Result<Vec<Place>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        found.extend(Place::at(entry?.path())?);
+    }
+    Ok(found)
 }
 
 /// The scheduled backups that a user's path names.
@@ -110,13 +134,13 @@ fn repository_at(path: PathBuf) -> io::Result<Option<(Name, PathBuf)>> {
 pub(crate) struct Location {
     pub(crate) directory: PathBuf,
     /// There is at least one.
-    pub(crate) repositories: Vec<(Name, PathBuf)>,
+    pub(crate) repositories: Vec<Place>,
     /// The start of one backup's ID.
     pub(crate) id: Option<String>,
 }
 
 impl Location {
-    /// Recognizes the directory of a schedule or one of its repositories, and an ID below either.
+    /// Recognizes the directory of a schedule or any restic repository, and an ID below either.
     pub(crate) fn of(path: &Path) -> Result<Option<Self>, Error> {
         let name = path.file_name().and_then(|name| name.to_str());
         let is_id = |it: &&str| it.len() >= DIGITS && it.bytes().all(|it| it.is_ascii_hexdigit());
@@ -133,7 +157,7 @@ impl Location {
         }
         let repositories = directory
             .canonicalize()
-            .and_then(repository_at)
+            .and_then(Place::at)
             .and_then(|own| own.map_or_else(|| repositories_in(directory), |own| Ok(vec![own])));
         let repositories = repositories.map_err(|source| Error::file("read", directory, source))?;
         Ok((!repositories.is_empty()).then(|| Self {
@@ -146,5 +170,10 @@ impl Location {
 
 /// Whether a path names backups of a schedule, and not a file or a directory of other files.
 pub fn has_scheduled_backups(path: &Path) -> Result<bool, Error> {
-    Ok(Location::of(path)?.is_some())
+    Ok(Location::of(path)?.is_some_and(|location| {
+        // The files of a claim may well include somebody's restic repository.
+        location.id.is_some()
+            || has_config(path).unwrap_or_default()
+            || location.repositories.iter().any(Place::is_from_schedule)
+    }))
 }

@@ -19,7 +19,7 @@ use coracle_member_handle::{Error, ErrorKind};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::key::BackupKey;
+use crate::key::{BackupKey, check_passphrase};
 
 const MAGIC: &[u8; 8] = b"corback\0";
 /// The maximum number of plaintext bytes in one chunk.
@@ -28,8 +28,6 @@ const PIECE_BYTES: usize = 1 << 20;
 const PIECE_OVERHEAD: usize = 1 << 10;
 /// The size limit of the header, which holds only a few short strings.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// The minimum length of a passphrase, in bytes.
-const PASSPHRASE_MIN: usize = 8;
 
 /// The part of a backup that is readable without its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,10 +93,7 @@ impl BackupSource {
         random(&mut id)?;
         let (protection, sealer) = match (passphrase, &self.sealer) {
             (Some(passphrase), _) => {
-                if passphrase.len() < PASSPHRASE_MIN {
-                    let message = format!("a passphrase must have at least {PASSPHRASE_MIN} bytes");
-                    return Err(Error::new(ErrorKind::Invalid, message));
-                }
+                check_passphrase(passphrase)?;
                 let mut salt = [0; SALT];
                 random(&mut salt)?;
                 (

@@ -2,9 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_credentials::identity::Identity;
 use coracle_disk::{BACKUP_KEY_MARK, Sealer};
 use coracle_member_handle::{Error, ErrorKind};
 use ring::digest::SHA256;
+use ring::hmac;
+
+/// The minimum length of a passphrase, in bytes.
+const PASSPHRASE_MIN: usize = 8;
 
 /// The key or passphrase that decrypts a backup.
 #[derive(Clone)]
@@ -12,7 +17,7 @@ use ring::digest::SHA256;
 pub enum BackupKey {
     /// The file with the cluster's backup key, or a copy of that file.
     File(PathBuf),
-    /// The passphrase that the backup was saved with.
+    /// The passphrase that the backup was saved with, or that of its schedule.
     Passphrase(String),
     /// The key file at the path recorded in the backup. This is useful when restoring on the same
     /// machine.
@@ -31,6 +36,43 @@ impl std::fmt::Debug for BackupKey {
             Self::Found => f.write_str("Found"),
             Self::Known(_) => f.write_str("Known"),
         }
+    }
+}
+
+/// Fails for a passphrase that is too short to protect a backup.
+pub(crate) fn check_passphrase(passphrase: &str) -> Result<(), Error> {
+    if passphrase.len() < PASSPHRASE_MIN {
+        let message = format!("a passphrase must have at least {PASSPHRASE_MIN} bytes");
+        return Err(Error::new(ErrorKind::Invalid, message));
+    }
+    Ok(())
+}
+
+/// One backup key, in hexadecimal.
+pub(crate) struct Key(pub(crate) String);
+
+impl Key {
+    /// Returns the keys of a key file, newest first.
+    pub(crate) fn all_in(text: &str) -> Vec<Self> {
+        let lines = text.lines().map(str::trim);
+        let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        keys.map(|line| Self(line.to_ascii_lowercase())).collect()
+    }
+
+    pub(crate) fn current(identity: &Identity) -> Self {
+        Self::all_in(&identity.backup_key_file()).swap_remove(0)
+    }
+
+    /// Returns a name that reveals nothing of the key.
+    pub(crate) fn id(&self) -> String {
+        hex::encode(self.derive(b"coracle name of a repository"))
+    }
+
+    pub(crate) fn derive(&self, purpose: &[u8]) -> hmac::Tag {
+        hmac::sign(
+            &hmac::Key::new(hmac::HMAC_SHA512, self.0.as_bytes()),
+            purpose,
+        )
     }
 }
 

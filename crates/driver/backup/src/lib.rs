@@ -9,7 +9,7 @@
 //! | `key`, `parts` | the keys of backups, and what a backup has in either form |
 //! | `file` | the format of a backup in a single file |
 //! | `gather`, `left_out` | fetching the state, the images and the volumes from the members |
-//! | `room` | leaving enough of the data's disk free |
+//! | `disks`, `room` | recognizing the data's disk, and leaving enough of it free |
 //! | `save` | writing a file |
 //! | `directory`, `repository` | the restic repositories in the directory of a schedule |
 //! | `schedule` | the driver of scheduled backups |
@@ -17,6 +17,8 @@
 //! | `restore` | restoring a cluster, a namespace or a claim |
 
 mod directory;
+#[cfg(feature = "scheduled-backups")]
+mod disks;
 mod file;
 mod gather;
 mod key;

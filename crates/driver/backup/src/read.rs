@@ -93,7 +93,7 @@ enum Source {
         /// The first reading does not seek, so that it works with a pipe.
         was_read: AtomicBool,
     },
-    Scheduled(ScheduledBackup),
+    Scheduled(repository::Chosen),
 }
 
 /// A backup whose state has been verified and migrated.
@@ -130,7 +130,7 @@ impl Backup {
     pub(crate) fn begin(&self) -> Result<Opened, Error> {
         let (file, was_read) = match &self.source {
             Source::File { file, was_read } => (file, was_read),
-            Source::Scheduled(backup) => return repository::open(backup, &self.key),
+            Source::Scheduled(backup) => return backup.open(),
         };
         let unreadable = |source| Error::file("read", &self.path, source);
         let mut file = file.try_clone().map_err(unreadable)?;
@@ -179,8 +179,9 @@ impl Loaded {
 
 /// Verifies a whole backup and summarizes it.
 ///
-/// `file` may also be the directory of a schedule, which stands for its latest complete backup, or
-/// `DIRECTORY/ID` for another. That needs the feature `scheduled-backups`.
+/// `file` may also be the directory of a schedule, or a restic repository with copies of its backups.
+/// That stands for the complete backup that was saved last, and `DIRECTORY/ID` for another.
+/// Both need the feature `scheduled-backups`.
 ///
 /// # Errors
 ///
@@ -199,8 +200,8 @@ pub fn inspect_stream(
     load(open_stream(stream, file, key)?, file)?.verify(file)
 }
 
-/// Lists the backups that a key opens in the directory of a schedule, oldest first. Any other path
-/// has none.
+/// Lists the backups that a key opens in the directory of a schedule, in the order in which they
+/// were saved. Any other path has none.
 pub fn list_backups(path: &Path, key: &BackupKey) -> Result<Vec<ScheduledBackup>, Error> {
     match Location::of(path)? {
         Some(location) if location.id.is_none() => repository::list(&location, key),

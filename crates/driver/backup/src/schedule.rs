@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_api::Status;
+use coracle_credentials::identity::Identity;
 use coracle_engine::member_controller::{
-    BackupCall, BackupOutcome, BackupSchedule, DriverError, ScheduledBackups, Series,
+    BackupCall, BackupOutcome, BackupSchedule, DriverError, PassphraseKey, ScheduledBackups, Series,
 };
 use coracle_member_handle::Error;
 use coracle_member_handle::reconciler::Reconciler;
@@ -14,7 +16,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream;
 
 use crate::gather::Saver;
-use crate::repository::{IS_BUILT, Job};
+use crate::key::Key;
+use crate::repository::{IS_BUILT, Job, passphrase_file};
 use crate::with_causes;
 
 /// Why a member cannot keep backups in a directory.
@@ -53,6 +56,16 @@ pub fn check_directory(directory: &Path, data_dir: Option<&Path>) -> Result<(), 
     Ok(())
 }
 
+/// Fails for a passphrase that a schedule cannot have.
+pub fn check_passphrase(passphrase: &str) -> Result<(), Error> {
+    crate::key::check_passphrase(passphrase.trim())
+}
+
+/// Returns the [`PassphraseKey::key_id`] that opens the cluster's new backups.
+pub fn backup_key_id(identity: &Identity) -> String {
+    Key::current(identity).id()
+}
+
 /// Saves backups whenever the schedule names this member, until the member stops.
 pub fn run(saver: Saver, member: MemberId, reconciler: Reconciler) -> BoxFuture<'static, ()> {
     Box::pin(async move {
@@ -69,6 +82,18 @@ impl Saver {
         let checked = spawn_blocking(move || check_directory(&directory, data_dir.as_deref()));
         let checked = checked.await.map_err(DriverError::new)?;
         checked.map_err(DriverError::new)
+    }
+
+    /// Returns what lets a passphrase open the backups that are saved with the present key.
+    pub async fn passphrase_key(&self, passphrase: String) -> Result<PassphraseKey, Status> {
+        let key = Key::current(&self.keyring.identity());
+        let key_id = key.id();
+        let deriving = spawn_blocking(move || {
+            check_passphrase(&passphrase).and_then(|()| passphrase_file(&key, &passphrase))
+        });
+        let file = deriving.await.map_err(Status::internal)?;
+        let file = file.map_err(|error| Status::bad_request(with_causes(&error)))?;
+        Ok(PassphraseKey { key_id, file })
     }
 
     /// A network drive may hang forever. That must not keep the owner from choosing another
@@ -88,15 +113,14 @@ impl Saver {
     async fn perform(&self, call: BackupCall) -> Result<BackupOutcome, DriverError> {
         match call {
             BackupCall::Check(directory) => self.check_directory(directory).await?,
-            BackupCall::List(series) => {
+            BackupCall::Open(series) => {
                 return self
-                    .on_thread(series, Job::list)
+                    .on_thread(series, Job::open)
                     .await
                     .map(BackupOutcome::Listed);
             }
             BackupCall::Save(series, time) => {
-                let saved = self.on_thread(series, move |job| job.save(time)).await;
-                return saved.map(BackupOutcome::Saved);
+                return self.on_thread(series, move |job| job.save(time)).await;
             }
             BackupCall::Remove(series, ids) => {
                 self.on_thread(series, move |job| job.remove(&ids)).await?;

@@ -90,6 +90,8 @@ pub enum VolumeError {
     TooSmall(u64),
     #[error("the capture of its volumes has ended")]
     NoCapture,
+    #[error("it runs an earlier version of Coracle, which cannot take part in this backup")]
+    Outdated,
     #[error(transparent)]
     Pause(#[from] PauseError),
     #[error(transparent)]

@@ -72,6 +72,9 @@ impl Remote for Peers {
             let refusal = transfer::collect(chunks.boxed(), ERROR_BYTES_MAX).await?;
             let refusal: Value = serde_json::from_slice(&refusal).unwrap_or_default();
             Err(match refusal["message"].as_str() {
+                Some(message) if code == http::StatusCode::NOT_FOUND => {
+                    TransferError::NotFound(message.to_owned())
+                }
                 Some(message) => TransferError::Rejected(message.to_owned()),
                 None => TransferError::UnexpectedStatus(code),
             })

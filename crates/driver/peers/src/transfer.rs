@@ -43,6 +43,9 @@ pub enum TransferError {
     /// The other member rejected the request with this message.
     #[error("{0}")]
     Rejected(String),
+    /// Like `Rejected`, for a member that lacks the route or what the request names.
+    #[error("{0}")]
+    NotFound(String),
     #[error("it responded with {0}")]
     UnexpectedStatus(StatusCode),
     #[error("the response has more than {limit} bytes")]

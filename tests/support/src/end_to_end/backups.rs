@@ -1,8 +1,13 @@
-//! Reads the list of scheduled backups that `coracle snapshot inspect DIRECTORY` prints.
+//! What a schedule of backups needs, and the list that `coracle snapshot inspect DIRECTORY` prints.
 
 use std::path::Path;
 
+use tempfile::TempDir;
+
 use super::User;
+
+/// The passphrase of the tests' schedules.
+pub const PASSPHRASE: &str = "correct horse battery";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scheduled {
@@ -29,6 +34,21 @@ pub fn scheduled_in(output: &str) -> Vec<Scheduled> {
 }
 
 impl User {
+    /// Writes the file `passphrase`, and returns the option that gives it to a schedule.
+    pub fn passphrase_option(&self) -> String {
+        self.write("passphrase", &format!("{PASSPHRASE}\n"));
+        let file = self.path("passphrase");
+        format!("--backup-passphrase-file={}", file.display())
+    }
+
+    /// Makes `name` a link to a directory on another file system than the data. A schedule needs
+    /// attention without one.
+    pub fn other_disk(&self, name: &str) -> TempDir {
+        let disk = tempfile::tempdir_in("/dev/shm").expect("the machine has shared memory");
+        std::os::unix::fs::symlink(disk.path(), self.path(name)).expect("the name is free");
+        disk
+    }
+
     /// Returns the backups that this user's keys open. There are none if the schedule happens to
     /// remove one meanwhile.
     pub fn scheduled_backups(&self, directory: &Path) -> Vec<Scheduled> {

@@ -9,6 +9,7 @@ use clap::{Args as _, FromArgMatches as _};
 use serde::{Deserialize, Serialize};
 
 use super::Manager;
+use crate::args::Backups;
 use crate::backup_schedule;
 use crate::member_options::{self, Up};
 use crate::{connection, kubeconfig};
@@ -93,7 +94,10 @@ impl Unit {
                 .map_or_else(connection::default_data_dir, Ok)?,
         )?;
         // The service itself must start even without its backup disk, so only this check can refuse.
-        backup_schedule::check_directory(&up.backups, Some(&data_dir))?;
+        backup_schedule::check(&up.backups, Some(&data_dir))?;
+        if !installed.contains(&format!("--{}=", Backups::DIRECTORY_OPTION)) {
+            backup_schedule::check_new(&up.backups)?;
+        }
         let mut words = vec![
             word(std::env::current_exe()?.as_os_str())?,
             "up".into(),

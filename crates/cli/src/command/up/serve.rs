@@ -99,7 +99,7 @@ pub(super) async fn serve(
     print_network(up, cluster);
     let connection = Connection::in_process(cluster);
     if let Some(directory) = data_dir
-        && let Err(error) = backup_schedule::migrate(&connection, directory).await
+        && let Err(error) = backup_schedule::migrate(cluster, directory).await
     {
         note(&format!(
             "warning: this member saves no backups until its next start: {error:#}"

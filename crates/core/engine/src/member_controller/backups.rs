@@ -19,7 +19,7 @@ use coracle_store::View;
 
 pub use self::schedule::{
     BACKUP_SCHEDULES, BackupPlace, BackupPlan, BackupProgress, BackupSchedule, ChangeSchedule,
-    PlanChange, ScheduleState,
+    PassphraseKey, PlanChange, ScheduleState,
 };
 pub use self::series::{Series, StoredBackup};
 use super::{Context, DriverError, MemberController, Requeue, Step};
@@ -38,9 +38,10 @@ const MESSAGE_MAX: usize = 1000;
 pub enum BackupCall {
     /// Fails unless this machine has the directory, and may keep backups in it.
     Check(PathBuf),
-    /// Returns the backups of a series, as [`BackupOutcome::Listed`].
-    List(Series),
-    /// Saves a backup with this time, and returns [`BackupOutcome::Saved`].
+    /// Lets the passphrase open the series, and returns [`BackupOutcome::Listed`].
+    Open(Series),
+    /// Saves a backup with this time, and returns [`BackupOutcome::Saved`] or
+    /// [`BackupOutcome::NoRoom`].
     Save(Series, Timestamp),
     /// Removes the backups with these IDs, and then the data that no other backup needs.
     Remove(Series, Vec<String>),
@@ -52,8 +53,20 @@ pub enum BackupCall {
 #[derive(Clone, Debug)]
 pub enum BackupOutcome {
     Done,
-    Listed(Vec<StoredBackup>),
+    Listed(Listing),
     Saved(SavedBackup),
+    /// The backup does not fit on its disk, and has left nothing there.
+    NoRoom(DriverError),
+}
+
+/// What the driver has found in the directory.
+#[derive(Clone, Debug, Default)]
+pub struct Listing {
+    /// The one that was saved last comes first.
+    pub backups: Vec<StoredBackup>,
+    pub is_on_data_disk: bool,
+    /// Whether the cluster's present key has a backup. A new passphrase opens none before that.
+    pub has_present_key: bool,
 }
 
 /// What the driver knows about a backup that it has saved.
@@ -63,6 +76,8 @@ pub struct SavedBackup {
     pub key_file: Option<String>,
     /// The images and claims that make the backup incomplete, each with the reason.
     pub missing: Vec<String>,
+    /// Whether they are all missing only because other members run an earlier version.
+    pub awaits_upgrade: bool,
     /// The data that workloads keep outside Coracle.
     pub left_out: Vec<String>,
 }
@@ -94,6 +109,20 @@ struct FinishedPass {
     ended: Now,
     /// The time from then until the next pass.
     pause: Duration,
+}
+
+impl Pass {
+    fn is_newest_complete(&self) -> bool {
+        self.backups.first().is_some_and(|it| it.is_complete)
+    }
+
+    fn note_last_complete(&mut self, view: &View) {
+        // During an upgrade, it may be a file that the earlier version has saved. That is not listed.
+        let is_upgrade =
+            BackupSchedule::has_earlier_members(view) || self.progress.awaits_upgrade.is_some();
+        let unlisted = self.progress.last_complete.filter(|_| is_upgrade);
+        self.progress.last_complete = series::last_complete(&self.backups).or(unlisted);
+    }
 }
 
 impl FinishedPass {
@@ -198,16 +227,23 @@ impl ScheduledBackups {
         if !wait.is_zero() {
             return Step::end(Requeue::After(wait.min(TICK)));
         }
+        // The member has just started, or the owner has just set the schedule.
+        let is_first = last.is_none();
         let mut pass = Pass {
             progress: last.map_or(progress, |last| last.progress.clone()),
-            series: Series::new(context.view, &plan.place),
+            series: Series::new(context.view, &plan),
             backups: Vec::new(),
             plan,
         };
-        let list = BackupCall::List(pass.series.clone());
+        let list = BackupCall::Open(pass.series.clone());
         Next::call(list, move |this, context, listed| match listed {
-            Ok(BackupOutcome::Listed(backups)) => {
-                pass.backups = series::select(backups, context.now.wall);
+            Ok(BackupOutcome::Listed(listing)) => {
+                pass.backups = listing.backups;
+                pass.progress.is_on_data_disk = listing.is_on_data_disk;
+                pass.note_last_complete(context.view);
+                if !listing.has_present_key || (is_first && !pass.is_newest_complete()) {
+                    return Self::save(context, pass, Self::make_room);
+                }
                 this.save_if_due(context, pass)
             }
             Ok(other) => unreachable!("the driver answers a listing with {other:?}"),
@@ -215,16 +251,10 @@ impl ScheduledBackups {
         })
     }
 
-    fn save_if_due(&mut self, context: Context<'_>, mut pass: Pass) -> Next {
+    fn save_if_due(&mut self, context: Context<'_>, pass: Pass) -> Next {
         let time = context.now.wall.truncate_to_secs();
-        pass.progress.last_complete = series::last_complete(&pass.backups);
         if series::time_until_due(&pass.backups, pass.plan.every(), time).is_zero() {
-            let save = BackupCall::Save(pass.series.clone(), time);
-            return Next::call(save, move |this, context, saved| match saved {
-                Ok(BackupOutcome::Saved(saved)) => this.record(context, pass, time, saved),
-                Ok(other) => unreachable!("the driver answers a save with {other:?}"),
-                Err(error) => this.fail(context, pass, &error),
-            });
+            return Self::save(context, pass, Self::make_room);
         }
         // No backup is due. But the last failure may have been in removing old backups, so retry
         // that.
@@ -232,6 +262,61 @@ impl ScheduledBackups {
             return self.remove_expired(context, pass);
         }
         self.succeed(context, pass)
+    }
+
+    fn save(
+        context: Context<'_>,
+        pass: Pass,
+        without_room: fn(&mut Self, Context<'_>, Pass, DriverError) -> Next,
+    ) -> Next {
+        let time = context.now.wall.truncate_to_secs();
+        let save = BackupCall::Save(pass.series.clone(), time);
+        Next::call(save, move |this, context, saved| match saved {
+            Ok(BackupOutcome::Saved(saved)) => this.record(context, pass, time, saved),
+            Ok(BackupOutcome::NoRoom(error)) => without_room(this, context, pass, error),
+            Ok(other) => unreachable!("the driver answers a save with {other:?}"),
+            Err(error) => this.fail(context, pass, &error),
+        })
+    }
+
+    /// Removes what the retention no longer keeps, and saves again. No other failure removes a
+    /// backup, because it may mean that the newer ones are damaged.
+    fn make_room(&mut self, context: Context<'_>, mut pass: Pass, error: DriverError) -> Next {
+        let Some(keep) = self.current_keep(context.view, &pass) else {
+            return self.fail_without_room(context, pass, error);
+        };
+        let expired = series::beyond_retention(&pass.backups, keep);
+        let removal = BackupCall::Remove(pass.series.clone(), expired.clone());
+        Next::call(removal, move |this, context, removed| {
+            if let Err(error) = &removed {
+                tracing::warn!(%error, "cannot make room for a backup");
+            }
+            if removed.is_err() || expired.is_empty() {
+                return this.fail_without_room(context, pass, error);
+            }
+            pass.backups.retain(|backup| !expired.contains(&backup.id));
+            Self::save(context, pass, Self::fail_without_room)
+        })
+    }
+
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "it takes the place of `make_room`"
+    )]
+    fn fail_without_room(&mut self, context: Context<'_>, pass: Pass, error: DriverError) -> Next {
+        let advice = "keep fewer backups with --backup-keep, remove some with restic, or choose another disk";
+        self.fail(
+            context,
+            pass,
+            &DriverError::new(format!("{error}; {advice}")),
+        )
+    }
+
+    /// Returns how many backups to keep, unless the schedule has left the place of this pass. While
+    /// a backup was being saved, the owner may have asked to keep more.
+    fn current_keep(&self, view: &View, pass: &Pass) -> Option<usize> {
+        let plan = self.own_schedule(view)?.plan;
+        (plan.place == pass.plan.place).then_some(plan.keep as usize)
     }
 
     fn record(
@@ -247,23 +332,21 @@ impl ScheduledBackups {
             is_complete: saved.missing.is_empty(),
         };
         pass.backups.insert(0, backup);
-        let lack = first_of(&saved.missing);
-        pass.progress = BackupProgress {
-            last_complete: series::last_complete(&pass.backups),
-            failure: lack.map(|part| format!("it lacks the {part}")),
-            key_file: saved.key_file,
-            left_out: first_of(&saved.left_out),
-        };
+        let lack = first_of(&saved.missing).map(|part| format!("it lacks the {part}"));
+        // An upgrade waits for a status without failures before it goes on to the next member.
+        pass.progress.awaits_upgrade = lack.clone().filter(|_| saved.awaits_upgrade);
+        pass.progress.failure = lack.filter(|_| !saved.awaits_upgrade);
+        pass.progress.key_file = saved.key_file;
+        pass.progress.left_out = first_of(&saved.left_out);
+        pass.note_last_complete(context.view);
         self.remove_expired(context, pass)
     }
 
     fn remove_expired(&mut self, context: Context<'_>, pass: Pass) -> Next {
-        // While the backup was being saved, the owner may have asked to keep more.
-        let current = self.own_schedule(context.view);
-        let Some(current) = current.filter(|current| current.plan.place == pass.plan.place) else {
+        let Some(keep) = self.current_keep(context.view, &pass) else {
             return self.succeed(context, pass);
         };
-        let expired = series::expired(&pass.backups, current.plan.keep as usize);
+        let expired = series::expired(&pass.backups, keep);
         let removal = BackupCall::Remove(pass.series.clone(), expired);
         Next::call(removal, move |this, context, removed| match removed {
             Ok(_) => this.succeed(context, pass),
@@ -274,19 +357,11 @@ impl ScheduledBackups {
         })
     }
 
-    /// Ends a pass whose calls have all succeeded. It still records a failure if the newest backup
-    /// is incomplete.
+    /// Ends a pass whose calls have all succeeded. The failure of an incomplete backup stays.
     fn succeed(&mut self, context: Context<'_>, mut pass: Pass) -> Next {
-        if pass
-            .backups
-            .first()
-            .is_some_and(|newest| newest.is_complete)
-        {
+        if pass.is_newest_complete() {
             pass.progress.failure = None;
-        } else {
-            // The reason is lost if the member stopped before it could record it.
-            let unknown = || "it is incomplete; `coracle snapshot inspect` says why".to_owned();
-            pass.progress.failure.get_or_insert_with(unknown);
+            pass.progress.awaits_upgrade = None;
         }
         let pause = series::time_until_due(&pass.backups, pass.plan.every(), context.now.wall);
         self.finish(context, pass, pause)

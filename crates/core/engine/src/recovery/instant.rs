@@ -32,7 +32,7 @@ pub struct NodeWork {
 
 impl NodeWork {
     /// The volumes that are not from the instant unless this work succeeds.
-    fn dependents(&self) -> BTreeSet<&String> {
+    pub fn dependents(&self) -> BTreeSet<&String> {
         let written = self.writers.values().flatten();
         self.volumes.iter().chain(written).collect()
     }

@@ -160,6 +160,11 @@ pub struct ScheduleChange {
     /// How many complete backups to keep, from 1 to 10,000. A new schedule keeps 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<u64>,
+    /// Opens the backups on a machine that has nothing of the cluster. It has at least 8 bytes, and
+    /// the cluster does not store it. A new schedule needs this field, and so does one whose cluster
+    /// has replaced its keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub passphrase: Option<String>,
 }
 
 /// Names the namespace to restore.

@@ -38,6 +38,15 @@ pub struct Backups {
     pub key_file: Option<String>,
     /// The data that workloads keep outside Coracle, and that no backup has.
     pub left_out: Option<String>,
+    /// Why the last backup is incomplete, if that passes once all members are upgraded.
+    pub awaits_upgrade: Option<String>,
+    /// Whether new backups open only with the cluster's own key, which is lost with its machines.
+    /// Like the next field, it is not set before all full members are upgraded.
+    #[serde(default)]
+    pub needs_passphrase: bool,
+    /// Whether the directory is on the disk of the member's data.
+    #[serde(default)]
+    pub is_on_data_disk: bool,
 }
 
 impl Backups {
@@ -54,6 +63,9 @@ impl Backups {
             failure: None,
             key_file: None,
             left_out: None,
+            awaits_upgrade: None,
+            needs_passphrase: false,
+            is_on_data_disk: false,
         }
     }
 }
@@ -95,8 +107,25 @@ impl Backups {
         if let Some(failure) = &self.failure {
             problems.push(format!("The last backup failed: {}.", line(failure)));
         }
+        let member = &self.member;
         if self.is_overdue(now) {
-            problems.push(format!("The next backup on {} is overdue.", self.member));
+            problems.push(match self.awaits_upgrade {
+                Some(_) => "The next complete backup is overdue. Go on with the upgrade, because it needs all members.".to_owned(),
+                None => format!("The next backup on {member} is overdue."),
+            });
+        }
+        if self.needs_passphrase {
+            problems.push(
+                "New backups open only with the cluster's key, which is lost with its machines. \
+                 Give them a passphrase that you keep elsewhere: coracle settings --backup-passphrase-file FILE"
+                    .to_owned(),
+            );
+        }
+        if self.is_on_data_disk {
+            problems.push(format!(
+                "The backups are on the disk of {member}'s data, and would be lost with it. \
+                 Choose a directory on another disk: coracle settings --backup-dir DIR"
+            ));
         }
         problems
     }
@@ -124,16 +153,9 @@ mod tests {
     fn a_member_that_reports_nothing_is_noticed_after_a_missed_interval() {
         let hour = |number: i64| Timestamp::from_secs(number * 3600);
         let mut backups = Backups {
-            state: BackupState::Active,
             member: "desk".into(),
-            directory: "/nas".into(),
-            since: in_seconds(hour(0)),
             every_seconds: 12 * 3600,
-            keep: 5,
-            last_complete: None,
-            failure: None,
-            key_file: None,
-            left_out: None,
+            ..Backups::new(BackupState::Active, in_seconds(hour(0)))
         };
         let overdue = ["The next backup on desk is overdue."];
         assert!(backups.problems(hour(1)).is_empty());

@@ -45,7 +45,7 @@ pub enum Section {
     Failing,
     /// A replicated volume cannot commit, or one of its copies does not work.
     Volumes,
-    /// Scheduled backups fail, are overdue or have stopped.
+    /// Scheduled backups fail, are overdue, have stopped, or would be lost with the machines.
     Backups,
     /// The disk of the data directory is nearly full.
     Data,

@@ -21,6 +21,8 @@ pub(crate) struct Captured {
     purpose: Purpose,
     /// The volumes whose restore has begun since they were listed.
     restoring: BTreeSet<String>,
+    /// The volumes that have needed a node of an earlier version.
+    outdated: BTreeSet<String>,
     /// The last plan, and a capture on each of its nodes.
     plan: Plan,
     captures: BTreeMap<String, Arc<Capture>>,
@@ -35,6 +37,7 @@ impl Captured {
             attempts: Attempts::new(wanted.iter().map(|it| it.name.clone())),
             purpose,
             restoring: BTreeSet::new(),
+            outdated: BTreeSet::new(),
             plan: Plan::new(),
             captures: BTreeMap::new(),
             has_failed: false,
@@ -59,6 +62,15 @@ impl Captured {
         let found = self.plan.iter().find(|(_, it)| it.volumes.contains(volume));
         let (node, _) = found.ok_or_else(|| Lack(self.attempts.reason(volume).to_owned()))?;
         Ok(&self.captures[node])
+    }
+
+    /// Whether a volume is missing because a node has not been upgraded yet.
+    #[cfg_attr(
+        not(feature = "scheduled-backups"),
+        expect(dead_code, reason = "only a schedule needs it")
+    )]
+    pub(crate) fn awaits_upgrade(&self, volume: &str) -> bool {
+        self.outdated.contains(volume)
     }
 
     fn plan_now(&self, volumes: &Volumes) -> Plan {
@@ -124,6 +136,9 @@ impl Captured {
             match Capture::begin(volumes.clone(), node.clone()).await {
                 Ok(capture) => drop(self.captures.insert(node.clone(), Arc::new(capture))),
                 Err(error) => {
+                    if matches!(error, VolumeError::Outdated) {
+                        self.outdated.extend(work.dependents().into_iter().cloned());
+                    }
                     self.attempts.refuse_all(work, node, &error.to_string());
                     self.has_failed = true;
                     self.is_disturbed |= !work.writers.is_empty();

@@ -1,14 +1,14 @@
 //! Takes the place of `repository` in a build without the feature `scheduled-backups`.
 
 use coracle_base::Timestamp;
-use coracle_engine::member_controller::{SavedBackup, Series, StoredBackup};
+use coracle_engine::member_controller::{BackupOutcome, Listing, Series};
 use coracle_member_handle::{Error, ErrorKind};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::{Location, ScheduledBackup};
 use crate::gather::Saver;
-use crate::key::BackupKey;
+use crate::key::{BackupKey, Key};
 use crate::parts::Opened;
 
 pub(crate) const IS_BUILT: bool = false;
@@ -23,12 +23,21 @@ pub(crate) fn list(_: &Location, _: &BackupKey) -> Result<Vec<ScheduledBackup>, 
     not_built()
 }
 
-pub(crate) fn choose(_: &Location, _: &BackupKey) -> Result<ScheduledBackup, Error> {
+pub(crate) fn choose(_: &Location, _: &BackupKey) -> Result<Chosen, Error> {
     not_built()
 }
 
-pub(crate) fn open(_: &ScheduledBackup, _: &BackupKey) -> Result<Opened, Error> {
+pub(crate) fn passphrase_file(_: &Key, _: &str) -> Result<String, Error> {
     not_built()
+}
+
+#[derive(Debug)]
+pub(crate) enum Chosen {}
+
+impl Chosen {
+    pub(crate) fn open(&self) -> Result<Opened, Error> {
+        match *self {}
+    }
 }
 
 #[expect(dead_code, reason = "this build only refuses the work")]
@@ -41,11 +50,11 @@ pub(crate) struct Job {
 
 #[expect(clippy::unused_self, reason = "this build only refuses the work")]
 impl Job {
-    pub(crate) fn list(&self) -> Result<Vec<StoredBackup>, Error> {
+    pub(crate) fn open(&self) -> Result<Listing, Error> {
         not_built()
     }
 
-    pub(crate) fn save(&self, _: Timestamp) -> Result<SavedBackup, Error> {
+    pub(crate) fn save(&self, _: Timestamp) -> Result<BackupOutcome, Error> {
         not_built()
     }
 

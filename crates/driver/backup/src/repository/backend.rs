@@ -8,6 +8,7 @@
 use std::fs;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -19,6 +20,8 @@ use rustic_core::{
 };
 use tokio_util::sync::CancellationToken;
 
+use super::files::{create_directory, is_full};
+use super::lock::{LOCKS, LockFile};
 use crate::room::Room;
 
 /// What ends the work on a repository early.
@@ -31,10 +34,12 @@ pub(super) struct Limits {
 #[derive(Debug)]
 pub(super) struct Backend {
     pub(super) path: PathBuf,
-    limits: Limits,
+    pub(super) limits: Limits,
     /// rustic saves a snapshot even if it has left out files. So that one is discarded, and the
     /// caller saves it after its own checks.
     pub(super) discards_snapshots: AtomicBool,
+    /// The lock that protects the changes, once there has been one.
+    pub(super) lock: Mutex<Option<Weak<LockFile>>>,
     /// The packs and indexes that this value has written.
     written: Mutex<Vec<(FileType, Id)>>,
     /// The first error, which rustic may only have logged.
@@ -47,6 +52,7 @@ impl Backend {
             path: path.to_owned(),
             limits,
             discards_snapshots: AtomicBool::new(false),
+            lock: Mutex::default(),
             written: Mutex::default(),
             failure: Mutex::default(),
         }
@@ -59,8 +65,24 @@ impl Backend {
             .map(|it| io::Error::new(it.kind(), it.to_string()))
     }
 
-    /// Removes what a backup has written that has saved no snapshot.
+    pub(super) fn is_full(&self) -> bool {
+        self.failure.lock().as_ref().is_some_and(is_full)
+    }
+
+    /// Fails if another program may be changing the repository. A machine that has slept finds its
+    /// lock removed as stale.
+    fn check_lock(&self) -> io::Result<()> {
+        match self.lock.lock().as_ref().map(Weak::upgrade) {
+            None => Ok(()),
+            Some(Some(lock)) => lock.check(),
+            Some(None) => Err(io::Error::other("the work has ended")),
+        }
+    }
+
+    /// Removes what a backup has written that has saved no snapshot, or a pruning that has removed
+    /// no index yet.
     pub(super) fn take_back(&self) -> io::Result<()> {
+        self.check_lock()?;
         let written = std::mem::take(&mut *self.written.lock());
         // No index may name a pack that is gone.
         for wanted in [FileType::Index, FileType::Pack] {
@@ -127,17 +149,6 @@ impl Backend {
     }
 }
 
-/// Durably creates a directory whose parent exists.
-pub(super) fn create_directory(path: &Path) -> io::Result<()> {
-    match fs::create_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        created => created.and_then(|()| {
-            path.parent()
-                .map_or(Ok(()), coracle_os::disk::sync_directory)
-        }),
-    }
-}
-
 impl ReadBackend for Backend {
     fn location(&self) -> String {
         self.path.display().to_string()
@@ -201,8 +212,7 @@ impl WriteBackend for Backend {
         self.work(&self.path, || {
             create_directory(&self.path)?;
             let names = ALL_FILE_TYPES.map(FileType::dirname).into_iter();
-            // Only restic itself takes locks.
-            let mut names = names.chain(["locks"]);
+            let mut names = names.chain([LOCKS]);
             names.try_for_each(|name| create_directory(&self.path.join(name)))
         })
     }
@@ -222,6 +232,7 @@ impl WriteBackend for Backend {
             // rustic's threads outlive a failure, and must add nothing after `take_back`.
             let mut written = self.written.lock();
             self.failure().map_or(Ok(()), Err)?;
+            self.check_lock()?;
             // The other files are small, and a pruning needs them to make room.
             if kind == FileType::Pack {
                 self.limits.room.check(content.size())?;
@@ -236,6 +247,7 @@ impl WriteBackend for Backend {
     fn remove(&self, kind: FileType, id: &Id, _cacheable: bool) -> RusticResult<()> {
         let path = self.file(kind, id);
         self.work(&path, || {
+            self.check_lock()?;
             remove_durably(&path)?;
             // A file that has vanished with its disk is not removed.
             fs::metadata(self.path.join("config")).map(drop)

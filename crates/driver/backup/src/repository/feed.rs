@@ -81,12 +81,14 @@ pub(super) struct ImageOrigin {
     saver: Saver,
     image: Image,
     chunks: Option<Chunks>,
+    /// How many bytes are still to come.
+    left: u64,
     /// The checksum of a container image is not that of its archive.
     digest: Option<Context>,
 }
 
 impl Origin {
-    pub(super) fn image(saver: Saver, image: Image) -> Self {
+    pub(super) fn image(saver: Saver, image: Image, length: u64) -> Self {
         let is_container = matches!(
             image.part,
             Part::Image {
@@ -98,6 +100,7 @@ impl Origin {
             saver,
             image,
             chunks: None,
+            left: length,
             digest: (!is_container).then(|| Context::new(&SHA256)),
         }))
     }
@@ -114,13 +117,19 @@ impl Origin {
         }
         let answer = answer.as_mut().expect("the request was sent");
         let bytes = feed.wait_for(answer.next_bytes())?;
-        let rest = match &bytes {
-            Some(bytes) => left.checked_sub(bytes.len() as u64),
-            None => (*left == 0).then_some(0),
-        };
-        *left = rest.ok_or_else(|| io::Error::other("a file does not have its listed length"))?;
+        count_down(left, bytes.as_ref())?;
         Ok(bytes)
     }
+}
+
+/// Subtracts the next bytes of a file from those that are left. restic trusts a file's length.
+fn count_down(left: &mut u64, bytes: Option<&Bytes>) -> io::Result<()> {
+    let rest = match bytes {
+        Some(bytes) => left.checked_sub(bytes.len() as u64),
+        None => (*left == 0).then_some(0),
+    };
+    *left = rest.ok_or_else(|| io::Error::other("a file does not have its listed length"))?;
+    Ok(())
 }
 
 impl ImageOrigin {
@@ -135,6 +144,7 @@ impl ImageOrigin {
             .expect("it was fetched")
             .try_next()
             .await?;
+        count_down(&mut self.left, bytes.as_ref())?;
         // Every later backup takes this copy, so it must be the right one.
         match (&bytes, &mut self.digest) {
             (Some(bytes), Some(digest)) => digest.update(bytes),

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use coracle_node_driver::volumes::archive::attributes::ExtendedAttributes;
 use coracle_node_driver::volumes::archive::listing::{Kind, Listed};
 use coracle_node_driver::volumes::archive::{EntryType, Facts, Inode};
 use rustic_core::jiff;
-use rustic_core::repofile::{Metadata, Node, NodeType};
+use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
 use serde::{Deserialize, Serialize};
 
 use crate::gather::{Image, Volume};
@@ -21,6 +22,10 @@ pub(super) const COMPLETE: &str = "complete";
 pub(super) const INCOMPLETE: &str = "incomplete";
 /// The tag with which the owner exempts a snapshot from the schedule.
 pub(super) const KEEP: &str = "keep";
+/// These begin tags with a value. restic keeps tags when it copies or rewrites a snapshot, and drops
+/// the fields that only rustic has. Snapshots from before the feature level 6 have neither.
+const CLUSTER: &str = "cluster=";
+const NUMBER: &str = "number=";
 
 // A snapshot is written in the order of its paths, and the summary must come last.
 const CLAIMS: &str = "claims";
@@ -33,8 +38,7 @@ pub(super) const SUMMARY: &str = "summary.json";
 const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 const GO_DIRECTORY: u32 = 1 << 31;
 const GO_SYMLINK: u32 = 1 << 27;
-/// The device of a file with holes. restic has no field for that, and uses the device only to
-/// tell apart the inodes of hard links.
+/// The bit in the device of a file with holes, for which restic has no field.
 const DEVICE_WITH_HOLES: u64 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -44,6 +48,9 @@ pub(super) struct Summary {
     pub(super) version: String,
     pub(super) cluster: String,
     pub(super) key_file: String,
+    /// The contents of that file. With them, a passphrase also opens the repositories of former keys.
+    #[serde(default)]
+    pub(super) keys: String,
     pub(super) parts: Vec<Entry>,
 }
 
@@ -56,6 +63,37 @@ pub(super) struct Entry {
     pub(super) own_user: u32,
     /// Why the snapshot lacks the part, or has only some of its files.
     pub(super) missing: Option<String>,
+}
+
+/// Marks a snapshot as the backup with this number. A later backup has a higher one.
+pub(super) fn add_tags(snapshot: &mut SnapshotFile, cluster: &str, number: u64) {
+    snapshot.tags.add(OURS.to_owned());
+    snapshot.tags.add(format!("{CLUSTER}{cluster}"));
+    snapshot.tags.add(format!("{NUMBER}{number}"));
+}
+
+fn tag<'a>(snapshot: &'a SnapshotFile, start: &str) -> Option<&'a str> {
+    snapshot.tags.iter().find_map(|tag| tag.strip_prefix(start))
+}
+
+pub(super) fn cluster_tag(snapshot: &SnapshotFile) -> Option<&str> {
+    tag(snapshot, CLUSTER)
+}
+
+pub(super) fn number_of(snapshot: &SnapshotFile) -> Option<u64> {
+    tag(snapshot, NUMBER)?.parse().ok()
+}
+
+/// Returns the device of a volume's files. restic takes files with the same device and inode for
+/// hard links, and every replicated volume counts its inodes from the same start.
+pub(super) fn device_of(volume: &str) -> u64 {
+    let digest = ring::digest::digest(&ring::digest::SHA256, volume.as_bytes());
+    let start = digest
+        .as_ref()
+        .first_chunk()
+        .expect("a digest has 32 bytes");
+    // Tools that read JSON keep 53 bits of a number.
+    (u64::from_be_bytes(*start) >> 11) & !DEVICE_WITH_HOLES
 }
 
 pub(super) fn volume_path(volume: &Volume) -> String {
@@ -78,7 +116,7 @@ pub(super) fn to_restic(time: coracle_base::Timestamp) -> jiff::Timestamp {
 }
 
 /// Returns the node for a file or a directory of Coracle's own.
-pub(super) fn own_node(path: &Path, kind: NodeType, size: usize, time: jiff::Timestamp) -> Node {
+pub(super) fn own_node(path: &Path, kind: NodeType, size: u64, time: jiff::Timestamp) -> Node {
     let mode = if kind == NodeType::Dir {
         GO_DIRECTORY | 0o700
     } else {
@@ -88,13 +126,13 @@ pub(super) fn own_node(path: &Path, kind: NodeType, size: usize, time: jiff::Tim
         mode: Some(mode),
         mtime: Some(time),
         ctime: Some(time),
-        size: size as u64,
+        size,
         ..Metadata::default()
     };
     Node::new_node(path.file_name().unwrap_or_default(), kind, meta)
 }
 
-pub(super) fn node_of(path: &Path, entry: &Listed) -> Node {
+pub(super) fn node_of(path: &Path, entry: &Listed, device: u64) -> Node {
     let special = SPECIAL_BITS
         .iter()
         .filter(|(unix, _)| entry.mode & unix != 0);
@@ -106,6 +144,7 @@ pub(super) fn node_of(path: &Path, entry: &Listed) -> Node {
         uid: Some(entry.user),
         gid: Some(entry.group),
         inode: entry.number,
+        device_id: device,
         links: 1,
         ..Metadata::default()
     };
@@ -120,12 +159,27 @@ pub(super) fn node_of(path: &Path, entry: &Listed) -> Node {
         } => {
             meta.size = *length;
             meta.links += u64::from(*has_other_names);
-            meta.device_id = if *has_holes { DEVICE_WITH_HOLES } else { 0 };
+            meta.device_id |= if *has_holes { DEVICE_WITH_HOLES } else { 0 };
             (NodeType::File, 0)
         }
     };
     meta.mode = Some(mode | kind_bit);
+    for (name, value) in &entry.attributes {
+        // rustic does not export the type, so only serde can make one.
+        let empty = serde_json::from_value(serde_json::json!({"name": name, "value": null}));
+        let added = meta
+            .extended_attributes
+            .push_mut(empty.expect("these are its fields"));
+        added.value = Some(value.clone());
+    }
     Node::new_node(path.file_name().unwrap_or_default(), kind, meta)
+}
+
+pub(super) fn attributes_of(node: &Node) -> ExtendedAttributes {
+    let attributes = node.meta.extended_attributes.iter();
+    attributes
+        .map(|it| (it.name.clone(), it.value.clone().unwrap_or_default()))
+        .collect()
 }
 
 /// The reverse of [`node_of`].
@@ -152,7 +206,7 @@ pub(super) fn facts_of(node: &Node) -> Facts {
             device: 0,
             number: meta.inode,
         }),
-        has_holes: meta.device_id == DEVICE_WITH_HOLES,
+        has_holes: meta.device_id & DEVICE_WITH_HOLES != 0,
     }
 }
 

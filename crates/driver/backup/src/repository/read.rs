@@ -5,18 +5,23 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_base::wire;
 use coracle_disk::Remedy;
 use coracle_member_handle::{Error, ErrorKind};
+use coracle_node_driver::volumes::archive::attributes::ExtendedAttributes;
 use coracle_node_driver::volumes::archive::{self, Data, Facts, Names, Source};
+use coracle_node_driver::volumes::capture::BackupMemory;
 use rustic_core::repofile::{BlobType, Node, SnapshotFile};
 use rustic_core::{DataId, TreeId};
 use serde::Deserialize;
 
 use super::layout::{self, Entry, Summary};
-use super::store::{Indexed, Lookup, Store, time_of, to_io};
+use super::lock::{Access, Lock, LockError};
+use super::lookup::Lookup;
+use super::store::{Indexed, Store, time_of, to_io};
 use crate::packed::Packed;
 use crate::parts::{Opened, Part, PartError, Parts, unusable};
 
@@ -24,22 +29,46 @@ use crate::parts::{Opened, Part, PartError, Parts, unusable};
 const HOLE_BYTES_MIN: u64 = 4 << 10;
 /// The most pieces in which a file is searched for holes. An archive limits their number.
 const PIECES_MAX: u64 = 1_000_000;
+/// How long a reader waits for a pruning, or for a command of restic that excludes all others.
+const LOCK_PATIENCE: Duration = Duration::from_secs(10);
 
-pub(super) fn open(store: &Store, snapshot: &SnapshotFile) -> Result<Opened, Error> {
+/// Keeps a pruning from removing what is being read.
+fn lock(store: &Store) -> Result<Option<Lock>, Error> {
+    match store.lock(Access::Shared, LOCK_PATIENCE) {
+        // A backup must also restore from a disk that is read-only, or has the lock of a machine
+        // that is lost. Every read is verified, so a pruning can only make it fail.
+        Err(LockError::Unwritable(_) | LockError::Held { .. }) => Ok(None),
+        locked => locked.map(Some).map_err(|error| store.unlockable(error)),
+    }
+}
+
+fn read_file(
+    repository: &Arc<Indexed>,
+    snapshot: &SnapshotFile,
+    name: &str,
+) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let files = Files::new(Arc::clone(repository), snapshot.tree, name);
+    files.dump(&mut bytes).map(|()| bytes)
+}
+
+/// Returns the text of the key file that the cluster had when it saved a snapshot, if that has it.
+pub(super) fn keys_in(store: &Store, snapshot: &SnapshotFile) -> Result<String, Error> {
+    let _lock = lock(store)?;
+    Ok(summary_of(&store.indexed()?, snapshot, &store.backend.path)?.keys)
+}
+
+fn summary_of(
+    repository: &Arc<Indexed>,
+    snapshot: &SnapshotFile,
+    path: &Path,
+) -> Result<Summary, Error> {
     #[derive(Deserialize)]
     struct Head {
         format: u8,
     }
 
-    let path = &store.backend.path;
-    let damaged = |source: io::Error| unusable(path, source);
-    let repository = store.indexed()?;
-    let read = |name: &str| {
-        let mut bytes = Vec::new();
-        let files = Files::new(Arc::clone(&repository), snapshot.tree, name);
-        files.dump(&mut bytes).map(|()| bytes).map_err(damaged)
-    };
-    let text = read(layout::SUMMARY)?;
+    let text = read_file(repository, snapshot, layout::SUMMARY).map_err(|it| unusable(path, it))?;
     let Head { format } = serde_json::from_slice(&text).map_err(|it| unusable(path, it))?;
     if format != layout::FORMAT {
         let cause = format!("it was saved by a newer version of Coracle (format {format})");
@@ -49,10 +78,18 @@ pub(super) fn open(store: &Store, snapshot: &SnapshotFile) -> Result<Opened, Err
         );
         return Err(error.because(Remedy::OtherVersion.after(cause)));
     }
-    let summary: Summary = serde_json::from_slice(&text).map_err(|it| unusable(path, it))?;
-    let contents = wire::decode(&read(layout::STATE)?).map_err(|it| unusable(path, it))?;
+    serde_json::from_slice(&text).map_err(|it| unusable(path, it))
+}
+
+pub(super) fn open(store: &Store, snapshot: &SnapshotFile) -> Result<Opened, Error> {
+    let path = &store.backend.path;
+    let lock = lock(store)?;
+    let repository = store.indexed()?;
+    let summary = summary_of(&repository, snapshot, path)?;
+    let state = read_file(&repository, snapshot, layout::STATE).map_err(|it| unusable(path, it))?;
+    let contents = wire::decode(&state).map_err(|it| unusable(path, it))?;
     Ok(Opened {
-        format,
+        format: summary.format,
         saved_at: time_of(snapshot),
         version: summary.version,
         cluster: summary.cluster,
@@ -65,6 +102,7 @@ pub(super) fn open(store: &Store, snapshot: &SnapshotFile) -> Result<Opened, Err
             current: None,
             bytes: None,
             damage: None,
+            _lock: lock,
         }),
     })
 }
@@ -78,6 +116,7 @@ struct SnapshotParts {
     bytes: Option<Packed>,
     /// A failed read must also fail the outcome, whatever its caller has made of it.
     damage: Option<String>,
+    _lock: Option<Lock>,
 }
 
 impl Read for SnapshotParts {
@@ -134,7 +173,11 @@ struct Files {
 impl Files {
     fn new(repository: Arc<Indexed>, root: TreeId, top: &str) -> Self {
         Self {
-            lookup: RefCell::new(Lookup::new(Arc::clone(&repository), root)),
+            lookup: RefCell::new(Lookup::new(
+                Arc::clone(&repository),
+                root,
+                BackupMemory::default(),
+            )),
             repository,
             top: top.into(),
             own_user: 0,
@@ -206,6 +249,10 @@ impl Source for Files {
 
     fn own_user(&self) -> u32 {
         self.own_user
+    }
+
+    fn attributes(&self, path: &Path) -> io::Result<ExtendedAttributes> {
+        self.with_node(path, layout::attributes_of)
     }
 }
 

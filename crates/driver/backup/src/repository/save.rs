@@ -1,5 +1,6 @@
 //! Saves a snapshot, and fetches only the files and images that the earlier ones lack.
 
+use std::collections::BTreeSet;
 use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -8,35 +9,61 @@ use std::sync::{Arc, mpsc};
 use coracle_base::{OrderBy as _, Timestamp, wire};
 use coracle_engine::member_controller::SavedBackup;
 use coracle_member_handle::Error;
-use coracle_node_driver::volumes::archive::listing::{Kind, ListingCheck};
-use coracle_node_driver::volumes::capture::{Capture, Wanted};
+use coracle_node_driver::volumes::archive::attributes;
+use coracle_node_driver::volumes::archive::listing::{Kind, Listed, ListingCheck};
+use coracle_node_driver::volumes::capture::{BackupMemory, Borrowed, Capture, Wanted};
+use futures_util::TryStreamExt as _;
 use parking_lot::{Condvar, Mutex};
 use rustic_core::jiff::{self, tz::TimeZone};
 use rustic_core::repofile::{Node, NodeType, SnapshotFile};
 use rustic_core::{BackupOptions, ReadSourceEntry};
 
 use super::feed::{Batch, Entries, Feed, Item, Origin};
-use super::layout::{self, COMPLETE, Entry, INCOMPLETE, OURS, Summary};
+use super::layout::{self, COMPLETE, Entry, INCOMPLETE, Summary};
+use super::lookup::Lookup;
 use super::series::Job;
-use super::store::{Indexed, Lookup, Store, damaged, time_of};
+use super::store::{Indexed, Store, damaged, time_of};
 use crate::file::BackupContents;
-use crate::gather::{Captured, Inventory, Purpose, State, Volume, cluster_of};
+use crate::gather::{Captured, Image, Inventory, Purpose, State, Volume, cluster_of};
 use crate::left_out::left_out;
 use crate::parts::{AWAITS_RESTORE, Part};
 
 /// How many pages of entries may wait for rustic.
 const PAGES_AHEAD: usize = 1;
+/// The memory of the packs that are being compressed and written.
+const PACKS_BYTES: u64 = 16 << 20;
+/// The memory of a blob in rustic's index.
+const BLOB_BYTES: u64 = 128;
+/// The least that a large file's blobs hold, which is rustic's smallest chunk.
+const CHUNK_BYTES_MIN: u64 = 512 << 10;
+/// The memory of an entry until rustic has stored its directory: its node in a vector that grows by
+/// doubling, and the same as JSON.
+const NODE_BYTES: u64 = 1 << 10;
 
-/// Saves a snapshot with this time. `key_file` has the key of the store.
-pub(super) fn save(
-    job: &Job,
-    store: &Store,
-    state: State,
-    key_file: &Path,
-    time: Timestamp,
-) -> Result<SavedBackup, Error> {
+/// What a backup is saved with.
+pub(super) struct Request<'a> {
+    pub(super) state: State,
+    /// It has the key of the store.
+    pub(super) key_file: &'a Path,
+    pub(super) time: Timestamp,
+    /// See [`layout::add_tags`].
+    pub(super) number: u64,
+}
+
+/// Saves a snapshot. The caller must have a lock.
+pub(super) fn save(job: &Job, store: &Store, request: Request<'_>) -> Result<SavedBackup, Error> {
+    let Request {
+        state,
+        key_file,
+        time,
+        number,
+    } = request;
+    let memory = job.saver.volumes.backup_memory();
+    let borrowed = memory.borrow(PACKS_BYTES + store.check_packs()?.blobs * BLOB_BYTES);
+    let mut borrowed =
+        borrowed.map_err(|source| Error::file("use", &store.backend.path, source))?;
     let repository = store.indexed()?;
-    let parents = parents(store.snapshots()?, time);
+    let parents = parents(store.snapshots()?);
     let mut options = BackupOptions::default();
     options.no_scan = true;
     options.parent_opts.force = parents.is_empty();
@@ -49,7 +76,7 @@ pub(super) fn save(
         hostname: job.saver.volumes.link.node.clone(),
         ..SnapshotFile::default()
     };
-    snapshot.tags.add(OURS.to_owned());
+    layout::add_tags(&mut snapshot, &cluster_of(&state.view), number);
 
     let left_out = left_out(&state.view, None);
     let (out, entries) = mpsc::sync_channel(PAGES_AHEAD);
@@ -64,7 +91,10 @@ pub(super) fn save(
         }),
         parents: parents
             .iter()
-            .map(|it| (time_of(it), Lookup::new(Arc::clone(&repository), it.tree)))
+            .map(|it| {
+                let lookup = Lookup::new(Arc::clone(&repository), it.tree, memory.clone());
+                (time_of(it).min(time), lookup)
+            })
             .collect(),
         repository: Arc::clone(&repository),
         now: jiff::Timestamp::now(),
@@ -72,6 +102,9 @@ pub(super) fn save(
         directory: PathBuf::new(),
         parts: Vec::new(),
         files: 0,
+        outdated: BTreeSet::new(),
+        memory,
+        borrowed: &mut borrowed,
     };
     store
         .backend
@@ -101,7 +134,11 @@ pub(super) fn save(
         )
     };
     let mut snapshot = store.check(archived)?;
-    let Produced { files, missing } = produced.map_err(failed)?;
+    let Produced {
+        files,
+        missing,
+        awaits_upgrade,
+    } = produced.map_err(failed)?;
     let stored = snapshot
         .summary
         .as_ref()
@@ -117,21 +154,23 @@ pub(super) fn save(
         INCOMPLETE
     };
     snapshot.tags.add(tag.to_owned());
-    let tree = snapshot.tree;
     store.check(store.repository.save_snapshots(vec![snapshot]))?;
-    let saved = store.snapshots()?.into_iter().find(|it| it.tree == tree);
+    let saved = store
+        .snapshots()?
+        .into_iter()
+        .find(|it| layout::number_of(it) == Some(number));
     let saved = saved.ok_or_else(|| failed(io::Error::other("the new snapshot is gone")))?;
     Ok(SavedBackup {
         id: store.describe(&saved).id,
         key_file: Some(key_file.display().to_string()),
         missing,
+        awaits_upgrade,
         left_out,
     })
 }
 
 /// Returns the newest snapshot, and also the newest complete one if that is another.
-fn parents(mut snapshots: Vec<SnapshotFile>, now: Timestamp) -> Vec<SnapshotFile> {
-    snapshots.order_by_key(|it| (time_of(it) <= now, time_of(it)));
+fn parents(mut snapshots: Vec<SnapshotFile>) -> Vec<SnapshotFile> {
     let mut parents = Vec::from_iter(snapshots.pop());
     if parents.iter().all(|it| !it.tags.contains(COMPLETE)) {
         parents.extend(snapshots.into_iter().rfind(|it| it.tags.contains(COMPLETE)));
@@ -143,6 +182,7 @@ struct Produced {
     /// How many entries the snapshot must have, apart from directories.
     files: u64,
     missing: Vec<String>,
+    awaits_upgrade: bool,
 }
 
 /// Produces the entries of a snapshot, in the order of their paths.
@@ -151,7 +191,7 @@ struct Producer<'a> {
     store: &'a Store,
     feed: Arc<Feed>,
     repository: Arc<Indexed>,
-    /// In the order in which rustic tries them, each with its time.
+    /// The newest first, each with its time.
     parents: Vec<(Timestamp, Lookup)>,
     /// A time that no file of an earlier snapshot has, and that no file will have.
     now: jiff::Timestamp,
@@ -160,19 +200,28 @@ struct Producer<'a> {
     directory: PathBuf,
     parts: Vec<Entry>,
     files: u64,
+    /// The indexes of the parts that a node of an earlier version cannot give.
+    outdated: BTreeSet<usize>,
+    memory: BackupMemory,
+    /// What rustic holds until the end.
+    borrowed: &'a mut Borrowed,
 }
 
 impl Producer<'_> {
     fn run(mut self, state: State, key_file: &Path) -> io::Result<Produced> {
         let inventory = Inventory::of(&state.view, None);
         let cluster = cluster_of(&state.view);
-        let contents = wire::encode(&BackupContents {
+        let keys = state.identity.backup_key_file();
+        let contents = BackupContents {
             index: state.index,
             term: state.term,
             identity: state.identity.files(),
             state: state.view.snapshot().into(),
-        });
+        };
         drop(state);
+        // It exists twice while it is encoded.
+        self.borrowed.grow(2 * contents.state.len() as u64)?;
+        let contents = wire::encode(&{ contents });
         for part in inventory.unfilled {
             let index = self.begin_part(part, String::new())?;
             self.feed.fail(index, &AWAITS_RESTORE);
@@ -186,6 +235,7 @@ impl Producer<'_> {
         self.feed.until_read()?;
 
         let account = std::mem::take(&mut *self.feed.account.lock());
+        let awaits_upgrade = account.failures.keys().all(|it| self.outdated.contains(it));
         let mut missing = Vec::new();
         for (index, reason) in account.failures {
             let entry = &mut self.parts[index];
@@ -198,11 +248,16 @@ impl Producer<'_> {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster,
             key_file: key_file.display().to_string(),
+            keys,
             parts: std::mem::take(&mut self.parts),
         };
         self.add_own_file(layout::SUMMARY, serde_json::to_vec_pretty(&summary)?)?;
         let files = self.files - account.left_out;
-        Ok(Produced { files, missing })
+        Ok(Produced {
+            files,
+            missing,
+            awaits_upgrade,
+        })
     }
 
     /// Adds the directories above a part, and returns its index.
@@ -243,7 +298,11 @@ impl Producer<'_> {
             let index = self.begin_part(volume.part(), layout::volume_path(volume))?;
             match captured.of(&volume.name) {
                 Ok(capture) => self.add_volume(index, capture, &volume.name)?,
-                Err(lack) => self.feed.fail(index, &lack),
+                Err(lack) => {
+                    self.outdated
+                        .extend(captured.awaits_upgrade(&volume.name).then_some(index));
+                    self.feed.fail(index, &lack);
+                }
             }
         }
         Ok(())
@@ -253,6 +312,8 @@ impl Producer<'_> {
         let top = PathBuf::from(&self.parts[index].path);
         let mut check = ListingCheck::default();
         let mut is_listed = false;
+        let device = layout::device_of(volume);
+        let mut open = Vec::new();
         while !self.feed.has_failed(index) {
             let listed = self.feed.wait_for(async {
                 let page = capture.list(volume).await.map_err(io::Error::other)?;
@@ -278,13 +339,18 @@ impl Producer<'_> {
             let mut files = Vec::new();
             for (path, entry) in page {
                 let path = layout::below(&top, &path);
-                let mut node = layout::node_of(&path, &entry);
-                let mut is_fetched = false;
-                if let Kind::File { is_settled, .. } = entry.kind {
-                    is_fetched = self.must_fetch(&path, &mut node, is_settled);
-                } else if node.is_dir() {
-                    self.check_parents_have(&path)?;
+                let mut node = layout::node_of(&path, &entry, device);
+                match self.prepare_for(&mut open, &path, &entry) {
+                    Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
+                        self.feed.fail(index, &error);
+                        return Ok(());
+                    }
+                    prepared => prepared?,
                 }
+                let is_fetched = match entry.kind {
+                    Kind::File { is_settled, .. } => self.must_fetch(&path, &mut node, is_settled),
+                    _ => false,
+                };
                 files.extend(is_fetched.then_some(entry.path));
                 entries.push((path, node, is_fetched));
             }
@@ -305,26 +371,54 @@ impl Producer<'_> {
         Ok(())
     }
 
+    /// Borrows the memory for an entry. `open` has the directories above the one before it.
+    fn prepare_for(
+        &mut self,
+        open: &mut Vec<(PathBuf, Borrowed)>,
+        path: &Path,
+        entry: &Listed,
+    ) -> io::Result<()> {
+        open.retain(|(directory, _)| path.starts_with(directory));
+        let blobs = match entry.kind {
+            Kind::File { length, .. } => length.div_ceil(CHUNK_BYTES_MIN),
+            _ => 0,
+        };
+        self.borrowed.grow(blobs * BLOB_BYTES)?;
+        if let Some((_, borrowed)) = open.last_mut() {
+            let name = path.file_name().unwrap_or_default();
+            let texts = name.len() + attributes::size_of(&entry.attributes);
+            borrowed.grow(NODE_BYTES + 3 * texts as u64 + blobs * BLOB_BYTES)?;
+        }
+        if entry.kind == Kind::Directory {
+            self.check_parents_have(path)?;
+            open.push((path.to_owned(), self.memory.nothing()));
+        }
+        Ok(())
+    }
+
     /// rustic does not store an unchanged directory again, even if the index has lost it.
     fn check_parents_have(&mut self, directory: &Path) -> io::Result<()> {
         for (_, parent) in &mut self.parents {
-            if let Err(error) = parent.directory(directory) {
-                let loss = format!("the last backup cannot be read ({error})");
-                return Err(damaged(&loss));
-            }
+            parent
+                .directory(directory)
+                .map_err(|error| match error.kind() {
+                    io::ErrorKind::OutOfMemory => error,
+                    _ => damaged(&format!("the last backup cannot be read ({error})")),
+                })?;
         }
         Ok(())
     }
 
     /// Decides whether a file's contents must be fetched, and makes sure that rustic agrees.
     ///
-    /// rustic takes them from the first parent whose file has the same length and times. That is
-    /// wrong if a write may have kept the times, or if another file has taken the name. Such a file
-    /// gets a time of change that matches nothing, in this backup and in the next.
+    /// rustic takes them from a parent whose file has the same length and times, and tries the
+    /// parents in any order. That is wrong if a write may have kept the times, or if another file has
+    /// taken the name. Such a file gets a time of change that matches nothing, in this backup and in
+    /// the next.
     fn must_fetch(&mut self, path: &Path, node: &mut Node, is_settled: bool) -> bool {
         let repository = &self.repository;
         let new = &node.meta;
-        let is_same = self.parents.iter_mut().find_map(|(_, parent)| {
+        let is_same = self.parents.iter_mut().filter_map(|(_, parent)| {
             let old = parent.node(path).ok().flatten().filter(|old| {
                 let meta = &old.meta;
                 old.is_file()
@@ -336,6 +430,7 @@ impl Producer<'_> {
                     && blobs.all(|id| repository.get_index_entry(id).is_ok()),
             )
         });
+        let is_same = is_same.reduce(|one, other| one && other);
         if !is_settled || is_same == Some(false) {
             node.meta.ctime = Some(self.now);
         }
@@ -352,18 +447,50 @@ impl Producer<'_> {
             let path = layout::image_path(&image);
             let index = self.begin_part(image.part.clone(), path.clone())?;
             let path = PathBuf::from(path);
-            // The length of a container's archive is not known before its end. restic accepts that.
-            let mut node = layout::own_node(&path, NodeType::File, 0, jiff::Timestamp::UNIX_EPOCH);
+            let length = match self.length_of(&image, &path) {
+                Ok(length) => length,
+                Err(error) => {
+                    self.feed.fail(index, &error);
+                    continue;
+                }
+            };
+            let mut node =
+                layout::own_node(&path, NodeType::File, length, jiff::Timestamp::UNIX_EPOCH);
             let is_fetched = self.must_fetch(&path, &mut node, true);
-            let reader =
-                is_fetched.then(|| self.feed.reader(index, Origin::image(saver.clone(), image)));
+            let origin = is_fetched.then(|| Origin::image(saver.clone(), image, length));
+            let reader = origin.map(|origin| self.feed.reader(index, origin));
             self.send(path, node, reader)?;
         }
         Ok(())
     }
 
+    /// rustic needs the length before the contents, and that of a container's archive is not known
+    /// before its end. So an image that no parent has is read twice, which takes no disk space.
+    fn length_of(&mut self, image: &Image, path: &Path) -> io::Result<u64> {
+        let parents = self.parents.iter_mut();
+        let mut lengths = parents.filter_map(|(_, it)| Some(it.node(path).ok()??.meta.size));
+        // Versions before the feature level 6 have recorded zero.
+        if let Some(length) = lengths.find(|length| *length > 0) {
+            return Ok(length);
+        }
+        self.feed.wait_for(async {
+            let fetched = self.job.saver.fetch_image(image).await;
+            let mut chunks = fetched.map_err(io::Error::other)?;
+            let mut length = 0;
+            while let Some(chunk) = chunks.try_next().await? {
+                length += chunk.len() as u64;
+            }
+            Ok(length)
+        })
+    }
+
     fn add_own_file(&mut self, name: &str, contents: Vec<u8>) -> io::Result<()> {
-        let node = layout::own_node(Path::new(name), NodeType::File, contents.len(), self.now);
+        let node = layout::own_node(
+            Path::new(name),
+            NodeType::File,
+            contents.len() as u64,
+            self.now,
+        );
         self.send(name.into(), node, Some(Box::new(Cursor::new(contents))))
     }
 

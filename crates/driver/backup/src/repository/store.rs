@@ -2,24 +2,28 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use coracle_base::Timestamp;
+use coracle_base::{OrderBy as _, Timestamp};
 use coracle_disk::write_pieces;
 use coracle_member_handle::{Error, ErrorKind};
-use rustic_core::repofile::{IndexFile, Node, SnapshotFile, SnapshotId, Tree};
+use rustic_core::repofile::{BlobType, IndexFile, MasterKey, SnapshotFile, SnapshotId};
 use rustic_core::{
-    ConfigOptions, Credentials, FileType, Id, IndexedFullStatus, KeyOptions, OpenStatus,
-    PruneOptions, ReadBackend as _, Repository, RepositoryBackends, RepositoryOptions, RusticError,
-    RusticResult, TreeId, WriteBackend as _,
+    ConfigOptions, Credentials, FileType, Id, IndexedFullStatus, KeyOptions, LimitOption,
+    OpenStatus, PruneOptions, ReadBackend as _, Repository, RepositoryBackends, RepositoryOptions,
+    RusticError, RusticResult, WriteBackend as _,
 };
 
 use super::backend::{Backend, Limits};
-use super::keys::{KEY_PATH, Key};
-use super::layout::{COMPLETE, OURS};
-use crate::directory::{ScheduledBackup, has_config};
+use super::layout::{COMPLETE, OURS, number_of};
+use super::lock::{Access, Lock, LockError};
+use crate::directory::{KEY_PATH, ScheduledBackup, has_config};
+use crate::key::Key;
 
+/// How many directories a pruning holds at once. rustic has four threads and a queue for them.
+const PRUNED_TREES: usize = 9;
 /// The size of a pack in a small repository. A backup holds several in memory.
 const PACK_SIZE: &str = "4MiB";
 
@@ -28,6 +32,21 @@ pub(super) type Indexed = Repository<IndexedFullStatus>;
 pub(super) struct Store {
     pub(super) backend: Arc<Backend>,
     pub(super) repository: Repository<OpenStatus>,
+}
+
+/// What decides how much memory the work on a repository takes.
+#[derive(Default)]
+pub(super) struct IndexSize {
+    pub(super) blobs: u64,
+    /// The bytes of the largest directories.
+    pub(super) largest_trees: [u64; PRUNED_TREES],
+}
+
+/// Whether a pruning rewrites the packs that are partly used, for which it needs free space.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repacking {
+    Allowed,
+    Never,
 }
 
 fn unopened(backend: &Arc<Backend>) -> RusticResult<Repository<()>> {
@@ -65,17 +84,22 @@ fn failed(backend: &Backend, error: &RusticError) -> Error {
     Error::new(ErrorKind::Corrupt, message).because(to_io(error))
 }
 
+pub(super) fn check_has_config(path: &Path) -> Result<(), Error> {
+    if !has_config(path).map_err(|source| Error::file("use", path, source))? {
+        let message = format!(
+            "{} lacks its file `config`; put that back from a copy, or name another repository in its place",
+            path.display()
+        );
+        return Err(Error::new(ErrorKind::Corrupt, message));
+    }
+    Ok(())
+}
+
 impl Store {
-    pub(super) fn open(path: &Path, key: &Key, limits: Limits) -> Result<Self, Error> {
-        if !has_config(path).map_err(|source| Error::file("use", path, source))? {
-            let message = format!(
-                "{} lacks its file `config`; put that back from a copy, or name another repository in its place",
-                path.display()
-            );
-            return Err(Error::new(ErrorKind::Corrupt, message));
-        }
+    pub(super) fn open(path: &Path, master: &MasterKey, limits: Limits) -> Result<Self, Error> {
+        check_has_config(path)?;
         let backend = Arc::new(Backend::new(path, limits));
-        let credentials = Credentials::Masterkey(key.master());
+        let credentials = Credentials::Masterkey(master.clone());
         let repository = unopened(&backend).and_then(|it| it.open(&credentials));
         let repository = repository.map_err(|error| failed(&backend, &error))?;
         Ok(Self {
@@ -101,6 +125,26 @@ impl Store {
         created.map(drop).map_err(|error| failed(&backend, &error))
     }
 
+    /// Opens the repository again, without the failures and the lock so far.
+    pub(super) fn reopen(&self) -> Result<Self, Error> {
+        let limits = self.backend.limits.clone();
+        Self::open(&self.backend.path, &self.repository.key(), limits)
+    }
+
+    /// Takes one of restic's locks. From then on, this value changes nothing without it.
+    pub(super) fn lock(&self, access: Access, patience: Duration) -> Result<Lock, LockError> {
+        let backend = &self.backend;
+        let master = self.repository.key();
+        let canceled = &backend.limits.canceled;
+        let lock = Lock::take(&backend.path, &master, access, patience, canceled)?;
+        *backend.lock.lock() = Some(lock.file());
+        Ok(lock)
+    }
+
+    pub(super) fn unlockable(&self, error: LockError) -> Error {
+        Error::file("lock", &self.backend.path, io::Error::other(error))
+    }
+
     pub(super) fn check<T>(&self, result: RusticResult<T>) -> Result<T, Error> {
         result.map_err(|error| failed(&self.backend, &error))
     }
@@ -114,7 +158,8 @@ impl Store {
     }
 
     /// Checks that the packs in the index exist, because a backup stores none of their data again.
-    pub(super) fn check_packs(&self) -> Result<(), Error> {
+    pub(super) fn check_packs(&self) -> Result<IndexSize, Error> {
+        let mut size = IndexSize::default();
         let present = self.check(self.backend.list_with_size(FileType::Pack))?;
         let present: BTreeMap<Id, u32> = present.into_iter().collect();
         for index in self.check(self.repository.stream_files::<IndexFile>())? {
@@ -123,16 +168,24 @@ impl Store {
                     let loss = format!("the pack {} is missing or cut short", pack.id);
                     return Err(Error::file("use", &self.backend.path, damaged(&loss)));
                 }
+                size.blobs += pack.blobs.len() as u64;
+                for tree in pack.blobs.iter().filter(|it| it.tpe == BlobType::Tree) {
+                    let smallest = size.largest_trees.iter_mut().min().expect("there are some");
+                    *smallest = u64::from(tree.location.data_length()).max(*smallest);
+                }
             }
         }
-        Ok(())
+        Ok(size)
     }
 
-    /// Returns the snapshots that Coracle has saved.
+    /// Returns the snapshots that Coracle has saved, in that order. Only the times order those from
+    /// before the numbers.
     pub(super) fn snapshots(&self) -> Result<Vec<SnapshotFile>, Error> {
         let ours = |it: &SnapshotFile| it.tags.contains(OURS);
         let snapshots = self.check(self.repository.get_matching_snapshots(ours));
-        snapshots.map_err(|error| self.damaged_snapshot().unwrap_or(error))
+        let mut snapshots = snapshots.map_err(|error| self.damaged_snapshot().unwrap_or(error))?;
+        snapshots.order_by_key(|it| (number_of(it), time_of(it)));
+        Ok(snapshots)
     }
 
     /// Names a snapshot whose file can be read but not decrypted. It may be the latest backup, so
@@ -170,12 +223,13 @@ impl Store {
         }
     }
 
-    /// Frees the data that no snapshot needs.
-    ///
-    /// It only marks a pack, and a pruning 23 hours later removes it. So a restore that is still
-    /// reading loses nothing, although nobody takes a lock.
-    pub(super) fn prune(&self) -> Result<(), Error> {
-        let options = PruneOptions::default();
+    /// Frees the data that no snapshot needs. The caller must have the exclusive lock.
+    pub(super) fn prune(&self, repacking: Repacking) -> Result<(), Error> {
+        let mut options = PruneOptions::default();
+        options.instant_delete = true;
+        if repacking == Repacking::Never {
+            options.max_repack = LimitOption::Percentage(0);
+        }
         let plan = self.check(self.repository.prune_plan(&options))?;
         self.check(self.repository.prune(&options, plan))
     }
@@ -183,48 +237,4 @@ impl Store {
 
 pub(super) fn time_of(snapshot: &SnapshotFile) -> Timestamp {
     std::time::SystemTime::from(snapshot.time.timestamp()).into()
-}
-
-/// Finds the nodes of a snapshot by their paths. It holds the directories above the last one, so a
-/// walk reads each only once.
-pub(super) struct Lookup {
-    repository: Arc<Indexed>,
-    root: TreeId,
-    /// A directory is `None` if the snapshot does not have it.
-    open: Vec<(PathBuf, Option<Tree>)>,
-}
-
-impl Lookup {
-    pub(super) fn new(repository: Arc<Indexed>, root: TreeId) -> Self {
-        let open = Vec::new();
-        Self {
-            repository,
-            root,
-            open,
-        }
-    }
-
-    pub(super) fn node(&mut self, path: &Path) -> io::Result<Option<&Node>> {
-        let Some((parent, name)) = path.parent().zip(path.file_name()) else {
-            return Ok(None);
-        };
-        let nodes = self.directory(parent)?;
-        let index = nodes.binary_search_by(|node| (*node.name()).cmp(name));
-        Ok(index.ok().map(|index| &nodes[index]))
-    }
-
-    pub(super) fn directory(&mut self, path: &Path) -> io::Result<&[Node]> {
-        self.open.retain(|(open, _)| path.starts_with(open));
-        if self.open.last().is_none_or(|(open, _)| open != path) {
-            let id = match path.parent() {
-                Some(_) => self.node(path)?.and_then(|node| node.subtree),
-                None => Some(self.root),
-            };
-            let tree = id.map(|id| self.repository.get_tree(&id)).transpose();
-            self.open
-                .push((path.to_owned(), tree.map_err(|it| to_io(&it))?));
-        }
-        let tree = self.open.last().and_then(|(_, tree)| tree.as_ref());
-        Ok(tree.map_or(&[], |tree| &tree.nodes))
-    }
 }

@@ -1,6 +1,7 @@
 //! A volume's files as one stream: a tar archive with the directory `files`, followed by the file
 //! `summary`.
 
+pub mod attributes;
 mod contents;
 mod entries;
 mod foreign;
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use tar::EntryType;
 use tar::Header;
 
+use self::attributes::ExtendedAttributes;
 use self::contents::{Checksum, Contents};
 use self::entries::Reader;
 pub use self::foreign::{Repacked, repack};
@@ -51,14 +53,15 @@ const SUMMARY_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Summary {
-    /// The SHA-256 digest of all paths, contents and links.
+    /// The SHA-256 digest of all paths, contents, links and extended attributes.
     checksum: String,
     /// Whether the directory changed while it was being read, in which case the archive may be
     /// inconsistent.
     has_changed: bool,
     /// Up to two of the files' owners, other than the member's own user.
     owners: BTreeSet<u32>,
-    /// A file with extended attributes of a program, which the archive leaves out.
+    /// A file whose extended attributes the archive leaves out, as those before the feature level 6
+    /// do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     with_attributes: Option<String>,
     /// Why the archive is incomplete. A stream between members has no other way to carry the
@@ -75,7 +78,7 @@ impl Summary {
         if let Some(file) = &self.with_attributes {
             return Err(io::Error::other(format!(
                 "{file} has extended attributes, which the copy would lose; \
-                 if no program needs them, remove those that begin with `user.` from all files"
+                 upgrade the node that has the files"
             )));
         }
         self.check_is_unchanged()
@@ -105,8 +108,8 @@ pub(crate) fn explain(error: &io::Error) -> String {
     }
 }
 
-/// Writes an archive of a directory. It preserves modes, owners, file times, links and holes, and
-/// skips sockets, pipes and devices.
+/// Writes an archive of a directory. It preserves modes, owners, file times, links, holes and
+/// extended attributes, and skips sockets, pipes and devices.
 ///
 /// # Errors
 ///
@@ -173,12 +176,16 @@ impl<'a> Packer<'a> {
         mut header: Header,
         target: Option<PathBuf>,
         file: Option<Box<dyn Data + '_>>,
+        attributes: &ExtendedAttributes,
     ) -> io::Result<()> {
         let length = header.entry_size()?;
         self.checksum.add(&[header.entry_type().as_byte()]);
         self.checksum.add(&length.to_be_bytes());
         for path in [Some(path), target.as_deref()].into_iter().flatten() {
             self.checksum.add(&path_bytes(path));
+        }
+        if !attributes.is_empty() {
+            self.checksum.add(&coracle_base::wire::encode(attributes));
         }
         let contents = file
             .map(|file| Contents::new(file, length, &mut header, &mut self.checksum))
@@ -187,12 +194,13 @@ impl<'a> Packer<'a> {
         self.bytes = self
             .bytes
             .saturating_add(header.entry_size()?)
-            .saturating_add(16 << 10);
+            .saturating_add((16 << 10) + 2 * attributes::size_of(attributes) as u64);
         if self.bytes > BYTES_MAX {
             return Err(io::Error::other(format!(
                 "the volume has more than {BYTES_MAX} bytes"
             )));
         }
+        attributes::append(&mut self.tar, attributes)?;
         let name = Path::new(FILES).join(path);
         match (target, contents) {
             #[cfg(unix)]
@@ -275,13 +283,13 @@ fn add_files(top: &dyn Source, packer: &mut Packer<'_>) -> io::Result<()> {
         if found.user != top.own_user() {
             packer.add_owner(found.user);
         }
-        if target.is_none() && packer.summary.with_attributes.is_none() && top.has_attributes(path)
-        {
-            packer.summary.with_attributes = Some(path.display().to_string());
-        }
+        let attributes = match target {
+            Some(_) => ExtendedAttributes::new(),
+            None => top.attributes(path)?,
+        };
         header.set_entry_type(kind);
         header.set_size(if file.is_some() { found.length } else { 0 });
-        packer.add(path, header, target, file)?;
+        packer.add(path, header, target, file, &attributes)?;
         if let Some(Entry::Vacant(first)) = first {
             first.insert(Path::new(FILES).join(path));
         }
@@ -443,12 +451,12 @@ fn verify(copy: &dyn Source, summary: Summary, has_sparse_files: bool) -> io::Re
 
 /// Reads the summary of an archive, and fails if the archive is incomplete.
 pub(crate) fn summary(archive: impl Read) -> io::Result<Summary> {
-    Ok(scan(archive, |_, _| Ok(()))?.0)
+    Ok(scan(archive, |_, _, _| Ok(()))?.0)
 }
 
 /// Returns the least space that an archive's files take, and fails if the archive is incomplete.
 pub fn measure(archive: &mut dyn Read) -> io::Result<u64> {
-    Ok(scan(archive, |_, _| Ok(()))?.1)
+    Ok(scan(archive, |_, _, _| Ok(()))?.1)
 }
 
 /// What a database would find in an archive.
@@ -459,10 +467,12 @@ pub(crate) enum Payload {
     OtherFiles,
 }
 
-/// Like [`measure`], but also looks for a database.
+/// Like [`measure`], but fails unless a replicated volume can keep the files, and also looks for a
+/// database.
 pub(crate) fn payload(archive: impl Read) -> io::Result<(Payload, u64)> {
     let mut payload = Payload::Nothing;
-    let (_, bytes) = scan(archive, |path, contents| {
+    let (_, bytes) = scan(archive, |path, attributes, contents| {
+        attributes::check_has_none(&path.to_string_lossy(), attributes)?;
         if payload == Payload::Nothing && path != Path::new(FILES) {
             payload = Payload::OtherFiles;
         }
@@ -487,7 +497,7 @@ pub(crate) fn payload(archive: impl Read) -> io::Result<(Payload, u64)> {
 /// the summary, and the bytes of the files without holes.
 fn scan(
     archive: impl Read,
-    mut visit: impl FnMut(&Path, Option<&mut dyn Read>) -> io::Result<()>,
+    mut visit: impl FnMut(&Path, &ExtendedAttributes, Option<&mut dyn Read>) -> io::Result<()>,
 ) -> io::Result<(Summary, u64)> {
     let mut reader = Reader::new(archive);
     let mut bytes: u64 = 0;
@@ -502,8 +512,13 @@ fn scan(
             bytes = bytes.saturating_add(entry.size());
         }
         let is_regular = kind.is_file() || kind.is_gnu_sparse();
+        let attributes = attributes::of_entry(&mut entry)?;
         let contents: &mut dyn Read = &mut entry;
-        visit(Path::new(&path), is_regular.then_some(contents))?;
+        visit(
+            Path::new(&path),
+            &attributes,
+            is_regular.then_some(contents),
+        )?;
     }
     Err(incomplete())
 }

@@ -15,6 +15,7 @@
 //! step, so a member that dies leaves no pause and no copies behind.
 
 mod frames;
+mod memory;
 mod session;
 
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use coracle_base::{Timestamp, wire};
 use coracle_credentials::tls::random_token;
-use coracle_peers::transfer::{self, CHUNKS_MAX, Chunks};
+use coracle_peers::transfer::{self, CHUNKS_MAX, Chunks, TransferError};
 use coracle_routes::table::CaptureVolumes;
 use coracle_routes::types::CaptureParameters;
 use futures_util::future::BoxFuture;
@@ -34,7 +35,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 pub use self::frames::Answer;
+pub use self::memory::{BackupMemory, Borrowed};
 use self::session::Session;
+use super::archive::attributes::ExtendedAttributes;
 use super::archive::listing::{Page, WirePath};
 use super::{VolumeError, Volumes};
 
@@ -91,7 +94,13 @@ impl Capture {
             let capture = random_token().map_err(io::Error::other)?;
             let place = CaptureParameters { node, capture };
             let step = wire::encode(&Step::Begin).into();
-            let mut answer = Answer::new(volumes.capture_step(place.clone(), step).await?);
+            let mut answer = match volumes.capture_step(place.clone(), step).await {
+                // The route gives its own refusals another code.
+                Err(VolumeError::Transfer(TransferError::NotFound(_))) => {
+                    return Err(VolumeError::Outdated);
+                }
+                frames => Answer::new(frames?),
+            };
             answer.next_bytes().await?;
             Ok(Self {
                 volumes,
@@ -131,7 +140,19 @@ impl Capture {
 
     /// Returns the next page of a volume's listing.
     pub fn list(&self, volume: &str) -> Answered<'_, Page> {
-        self.ask_for_value(Step::List(volume.to_owned()))
+        let asking = self.ask(&Step::List(volume.to_owned()));
+        Box::pin(async move {
+            let mut answer = asking.await?;
+            let mut page: Page = answer.next_value().await?;
+            // A node before the feature level 6 sends no extended attributes.
+            if answer.has_more().await? {
+                let all: Vec<ExtendedAttributes> = answer.next_value().await?;
+                for (entry, attributes) in page.entries.iter_mut().zip(all) {
+                    entry.attributes = attributes;
+                }
+            }
+            Ok(page)
+        })
     }
 
     /// Returns an answer with one item for each of these files.
@@ -146,10 +167,7 @@ impl Capture {
     }
 
     fn ask_for_value<T: DeserializeOwned>(&self, step: Step) -> Answered<'_, T> {
-        Box::pin(async move {
-            let value = self.ask(&step).await?.into_value().await?;
-            Ok(wire::decode(&value).map_err(io::Error::other)?)
-        })
+        Box::pin(async move { Ok(self.ask(&step).await?.next_value().await?) })
     }
 }
 
@@ -181,6 +199,11 @@ impl Volumes {
             };
             Ok(transfer::sent_by(task, frames))
         })
+    }
+
+    /// Begins the loan of a backup's work on this member.
+    pub fn backup_memory(&self) -> BackupMemory {
+        BackupMemory::new(&self.pods.budgets.spare_memory())
     }
 
     /// Whether a node is known not to run, so that its pods write nothing.

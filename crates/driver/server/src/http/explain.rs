@@ -244,7 +244,8 @@ impl Caller {
     fn observe_backups(&self, observed: &mut Observations) {
         let view = &self.view;
         if let Some(schedule) = BackupSchedule::of(view) {
-            observed.backups = Some(backup_schedule::describe(schedule, view));
+            let identity = self.server.api.keyring.identity();
+            observed.backups = Some(backup_schedule::describe(schedule, view, &identity));
         } else if view.object(&BackupSchedule::key()).is_some() {
             let failure = "the backup schedule: it cannot be decoded, so no backups are being made";
             observed.failed_reads.push(failure.to_owned());

@@ -11,8 +11,9 @@ use coracle_store::{Precondition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::feature_level::{BACKUP_PASSPHRASE_LEVEL, CAPTURES_LEVEL};
 use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
-use crate::{MEMBERS, MemberRecord};
+use crate::{ClusterRecord, MEMBERS, MemberRecord};
 
 /// The resource of the schedule.
 pub const BACKUP_SCHEDULES: GroupResource =
@@ -49,6 +50,22 @@ pub struct BackupPlan {
     /// How often the owner has set the schedule again while it was failing. Counting this changes
     /// the plan, which makes the member try again at once.
     pub retries: u64,
+    /// A schedule from before the feature level 6 has none, until its owner gives it one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passphrase: Option<PassphraseKey>,
+}
+
+/// What lets the owner's passphrase open the repositories of one backup key.
+///
+/// The cluster does not store the passphrase itself. A stolen machine would know it, and open what
+/// is saved after the keys are replaced.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PassphraseKey {
+    /// Names the backup key.
+    pub key_id: String,
+    /// A key file of restic, which has the master key encrypted with the passphrase.
+    pub file: String,
 }
 
 /// A directory on the machine of a full member.
@@ -74,6 +91,12 @@ pub struct BackupProgress {
     pub key_file: Option<String>,
     /// The data that workloads keep outside Coracle.
     pub left_out: Option<String>,
+    /// What the newest backup lacks, if that is only because other members are not upgraded yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaits_upgrade: Option<String>,
+    /// Whether the directory is on the disk of the member's data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_on_data_disk: bool,
 }
 
 /// Whether a member is responsible for a schedule.
@@ -115,6 +138,19 @@ impl BackupSchedule {
         }
     }
 
+    /// Whether some full member still runs a version from before the passphrase, and would drop it
+    /// from the schedule.
+    pub fn has_earlier_members(view: &View) -> bool {
+        view.count(&MEMBERS, None) > 0 && ClusterRecord::level_of(view) < BACKUP_PASSPHRASE_LEVEL
+    }
+
+    /// Whether the member that saves is too old to get the volumes of upgraded members.
+    pub fn has_outdated_member(&self, view: &View) -> bool {
+        let levels = ClusterRecord::of(view).levels;
+        let level = levels.get(&self.plan.place.member);
+        level.is_some_and(|level| *level < CAPTURES_LEVEL)
+    }
+
     /// Returns the transaction that suspends the schedule of a restored cluster, if it has one.
     ///
     /// A restore may be a drill on a machine that has the real cluster's directory too. If the copy
@@ -136,17 +172,19 @@ impl BackupSchedule {
                 keep: KEEP_DEFAULT,
                 is_suspended: false,
                 retries: 0,
+                passphrase: None,
             },
             progress: BackupProgress::default(),
         }
     }
 
-    /// Returns the schedule for a new place. It keeps the interval and the number of backups, but
-    /// not the progress, which describes the old place.
+    /// Returns the schedule for a new place. It keeps the rest of the plan, but not the
+    /// progress, which describes the old place.
     fn moved_to(self, place: BackupPlace, now: Timestamp) -> Self {
         let mut moved = Self::new(place, now);
         moved.plan.every_seconds = self.plan.every_seconds;
         moved.plan.keep = self.plan.keep;
+        moved.plan.passphrase = self.plan.passphrase;
         moved
     }
 }
@@ -181,6 +219,7 @@ pub struct PlanChange {
     pub place: Option<BackupPlace>,
     pub every_seconds: Option<u64>,
     pub keep: Option<u64>,
+    pub passphrase: Option<PassphraseKey>,
 }
 
 impl PlanChange {
@@ -222,7 +261,10 @@ impl PlanChange {
         let plan = &mut schedule.plan;
         plan.every_seconds = self.every_seconds.unwrap_or(plan.every_seconds);
         plan.keep = self.keep.unwrap_or(plan.keep);
-        if schedule.progress.failure.is_some() {
+        if self.passphrase.is_some() {
+            plan.passphrase.clone_from(&self.passphrase);
+        }
+        if schedule.progress.failure.is_some() || schedule.progress.awaits_upgrade.is_some() {
             plan.retries += 1;
         }
         Ok(schedule)
@@ -234,6 +276,9 @@ impl PlanChange {
 pub enum ChangeSchedule {
     /// The owner creates, changes or resumes the schedule.
     Set(PlanChange),
+    /// A member brings in the schedule that an early version has kept in its options. Unlike a new
+    /// one, it needs no passphrase.
+    Adopt(PlanChange),
     /// The owner ends the schedule. Its files stay.
     End,
     /// A member offers to continue the schedule of a removed one. The first offer wins.
@@ -252,7 +297,13 @@ impl ChangeSchedule {
     ) -> Result<(Option<BackupSchedule>, Option<Transaction>), Status> {
         let old = BackupSchedule::of(view);
         let new = match (self, old.clone()) {
-            (Self::Set(change), old) => Some(change.apply(old, now)?),
+            (Self::Set(change), None) if change.place.is_some() && change.passphrase.is_none() => {
+                return Err(Status::bad_request(
+                    "a new backup schedule needs a passphrase, because the cluster's own key is lost with its machines; \
+                     pass --backup-passphrase-file, or the field `passphrase`",
+                ));
+            }
+            (Self::Set(change) | Self::Adopt(change), old) => Some(change.apply(old, now)?),
             (Self::End, _) => None,
             (Self::TakeOver(place), Some(old))
                 if old.state(view) == ScheduleState::Orphaned

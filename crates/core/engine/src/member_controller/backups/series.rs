@@ -1,16 +1,18 @@
-//! The backups of a schedule. Their times say when the next one is due and which ones have expired,
-//! so a pass that was interrupted leaves nothing to repair.
+//! The backups of a schedule. They say when the next one is due and which ones have expired, so a
+//! pass that was interrupted leaves nothing to repair.
+//!
+//! "Newest" is the one that was saved last. Their times may have any order, because a clock may
+//! have been wrong.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_base::{OrderBy as _, Timestamp};
+use coracle_base::Timestamp;
 use coracle_store::View;
 
 use super::RETRY;
-use super::schedule::BackupPlace;
+use super::schedule::{BackupPlan, PassphraseKey};
 use crate::ClusterRecord;
 
 /// The periods, in UTC, of which the newest complete backup stays, and how many of each. A period
@@ -52,23 +54,17 @@ pub struct Series {
     /// A restored copy has the identity and the key of the original. Only the incarnation keeps it
     /// from removing the backups of an original that is still running.
     pub incarnation: String,
+    pub passphrase: Option<PassphraseKey>,
 }
 
 impl Series {
-    pub(super) fn new(view: &View, place: &BackupPlace) -> Self {
+    pub(super) fn new(view: &View, plan: &BackupPlan) -> Self {
         Self {
-            directory: PathBuf::from(&place.directory),
+            directory: PathBuf::from(&plan.place.directory),
             incarnation: ClusterRecord::of(view).incarnation,
+            passphrase: plan.passphrase.clone(),
         }
     }
-}
-
-/// Returns the backups newest first. Those from the future are ignored, so that a wrong clock
-/// neither stops the schedule nor makes it delete its newest backup.
-pub(super) fn select(mut backups: Vec<StoredBackup>, now: Timestamp) -> Vec<StoredBackup> {
-    backups.retain(|backup| backup.time <= now);
-    backups.order_by_key(|backup| Reverse(backup.time));
-    backups
 }
 
 pub(super) fn last_complete(newest_first: &[StoredBackup]) -> Option<Timestamp> {
@@ -83,10 +79,18 @@ pub(super) fn time_until_due(
     let Some((newest, older)) = newest_first.split_first() else {
         return Duration::ZERO;
     };
-    // An incomplete backup is retried soon, because other machines may only have been slow to
-    // start. If the backup before it was incomplete too, the retry has already happened.
-    let is_repeated = !newest.is_complete && older.first().is_none_or(|backup| backup.is_complete);
-    let interval = if is_repeated { every.min(RETRY) } else { every };
+    // A clock has been set back, so the backup's age is unknown.
+    if newest.time > now {
+        return Duration::ZERO;
+    }
+    let interval = if newest.is_complete {
+        every
+    } else {
+        // Other machines may only have been restarting, so the retries begin soon and back off.
+        let earlier = older.first().filter(|backup| !backup.is_complete);
+        let last_wait = earlier.map_or_default(|it| newest.time.saturating_since(it.time));
+        last_wait.saturating_mul(2).max(RETRY).min(every)
+    };
     interval.saturating_sub(now.saturating_since(newest.time))
 }
 
@@ -96,14 +100,20 @@ pub(super) fn time_until_due(
 /// An incomplete backup never displaces a complete one, and no complete backup expires while the
 /// newest is incomplete.
 pub(super) fn expired(newest_first: &[StoredBackup], keep: usize) -> Vec<String> {
+    if newest_first.first().is_some_and(|it| !it.is_complete) {
+        // Keep at least two, because the second tells `time_until_due` how long the last retry
+        // has waited.
+        let older = newest_first.iter().skip(keep.max(2));
+        let incomplete = older.filter(|it| !it.is_complete);
+        return incomplete.map(|it| it.id.clone()).collect();
+    }
+    beyond_retention(newest_first, keep)
+}
+
+/// Like [`expired`], but whatever the newest backup lacks.
+pub(super) fn beyond_retention(newest_first: &[StoredBackup], keep: usize) -> Vec<String> {
     let backups = newest_first.iter();
     let id = |backup: &StoredBackup| backup.id.clone();
-    if newest_first.first().is_some_and(|it| !it.is_complete) {
-        // Keep at least two, because the second tells `time_until_due` that the backup has already
-        // been retried.
-        let older = backups.skip(keep.max(2));
-        return older.filter(|it| !it.is_complete).map(id).collect();
-    }
     let complete = backups.clone().filter(|it| it.is_complete);
     let mut staying = BTreeSet::new();
     for (period, count) in PERIODS {

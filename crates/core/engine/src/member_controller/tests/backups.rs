@@ -17,7 +17,17 @@ struct Machine {
     files: Option<BTreeMap<String, Vec<StoredBackup>>>,
     /// What the next backups lack.
     missing: Vec<String>,
+    awaits_upgrade: bool,
     is_append_only: bool,
+    /// How many backups of one incarnation the disk holds.
+    room: usize,
+}
+
+fn passphrase() -> PassphraseKey {
+    PassphraseKey {
+        key_id: "key".into(),
+        file: "{}".into(),
+    }
 }
 
 fn place(member: u64) -> BackupPlace {
@@ -35,7 +45,9 @@ impl Machine {
             driver: Driver::new(ScheduledBackups::new(MemberId(1), "m1".into())),
             files: Some(BTreeMap::new()),
             missing: Vec::new(),
+            awaits_upgrade: false,
             is_append_only: false,
+            room: usize::MAX,
         };
         for id in [1, 2] {
             machine.apply(MemberRecord::voter(MemberId(id)).replace());
@@ -44,6 +56,7 @@ impl Machine {
             place: Some(place(saver)),
             every_seconds: Some(3600),
             keep: Some(2),
+            passphrase: Some(passphrase()),
         });
         machine
     }
@@ -76,9 +89,16 @@ impl Machine {
         let files = self.files.as_mut().ok_or(DriverError::new("unplugged"))?;
         match call {
             BackupCall::Check(_) | BackupCall::Change(_) => {}
-            BackupCall::List(series) => {
+            BackupCall::Open(series) => {
                 let backups = files.entry(series.incarnation).or_default();
-                return Ok(BackupOutcome::Listed(backups.clone()));
+                return Ok(BackupOutcome::Listed(Listing {
+                    backups: backups.iter().rev().cloned().collect(),
+                    is_on_data_disk: false,
+                    has_present_key: !backups.is_empty(),
+                }));
+            }
+            BackupCall::Save(series, _) if files[&series.incarnation].len() >= self.room => {
+                return Ok(BackupOutcome::NoRoom(DriverError::new("full")));
             }
             BackupCall::Save(series, time) => {
                 files
@@ -92,6 +112,7 @@ impl Machine {
                 return Ok(BackupOutcome::Saved(SavedBackup {
                     id: time.rfc3339(),
                     missing: self.missing.clone(),
+                    awaits_upgrade: self.awaits_upgrade,
                     ..SavedBackup::default()
                 }));
             }
@@ -156,24 +177,106 @@ impl Machine {
 }
 
 #[test]
-fn newer_backups_replace_older_ones_but_no_file_of_another_or_from_the_future() {
+fn newer_backups_replace_older_ones_but_none_of_another_incarnation() {
     let mut machine = Machine::with_schedule_on(1);
-    for (incarnation, hour) in [("", 9), ("other", 0)] {
-        let files = machine.files.as_mut().unwrap();
-        files
-            .entry(incarnation.into())
-            .or_default()
-            .push(StoredBackup {
-                id: "foreign".into(),
-                time: Timestamp::from_secs(hour * 3600),
-                is_complete: true,
-            });
-    }
+    let foreign = StoredBackup {
+        id: "foreign".into(),
+        time: Timestamp::EPOCH,
+        is_complete: true,
+    };
+    let files = machine.files.as_mut().unwrap();
+    files.insert("other".into(), vec![foreign]);
     machine.run_for_minutes(130);
-    let expected = ["09:00", "01:00", "02:00", "other 00:00"];
-    assert_eq!(machine.names(), expected);
+    assert_eq!(machine.names(), ["01:00", "02:00", "other 00:00"]);
     let last_complete = machine.schedule().progress.last_complete;
     assert_eq!(last_complete, Some(Timestamp::from_secs(7200)));
+}
+
+#[test]
+fn a_backup_from_the_future_stops_nothing_and_expires_in_its_turn() {
+    let mut machine = Machine::with_schedule_on(1);
+    machine.driver.now.wall = Timestamp::from_secs(9 * 3600);
+    machine.settle();
+    machine.run_for_minutes(1);
+    machine.driver.now.wall = Timestamp::from_secs(60);
+    machine.run_for_minutes(60);
+    assert_eq!(machine.names(), ["09:01", "01:01"]);
+    machine.run_for_minutes(60);
+    assert_eq!(machine.names(), ["01:01", "02:01"]);
+}
+
+#[test]
+fn expired_backups_make_room_on_a_full_disk_but_the_last_complete_one_stays() {
+    let mut machine = Machine::with_schedule_on(1);
+    machine.room = 2;
+    machine.run_for_minutes(121);
+    assert_eq!(machine.names(), ["00:00", "01:00"]);
+    assert!(machine.failure().unwrap().contains("--backup-keep"));
+
+    machine.set(PlanChange {
+        keep: Some(1),
+        ..PlanChange::default()
+    });
+    assert_eq!(machine.names(), ["02:01"]);
+    assert_eq!(machine.failure(), None);
+
+    machine.room = 0;
+    machine.run_for_minutes(120);
+    assert_eq!(machine.names(), ["02:01"]);
+}
+
+#[test]
+fn a_claim_on_a_member_that_is_not_upgraded_yet_is_no_failure() {
+    let mut machine = Machine::with_schedule_on(1);
+    let last_complete = machine.schedule().progress.last_complete;
+    // The earlier version has saved files, which are not listed.
+    machine.files = Some(BTreeMap::new());
+    machine.missing = vec!["claim a/b: its node is old".into()];
+    machine.awaits_upgrade = true;
+    machine.run_for_minutes(66);
+    let progress = machine.schedule().progress;
+    assert_eq!(progress.failure, None);
+    assert_eq!(progress.last_complete, last_complete);
+    assert!(progress.awaits_upgrade.unwrap().contains("claim a/b"));
+
+    machine.missing.clear();
+    machine.run_for_minutes(10);
+    assert_eq!(machine.names().last().unwrap(), "01:15");
+    assert_eq!(machine.schedule().progress.awaits_upgrade, None);
+}
+
+#[test]
+fn setting_the_schedule_again_repeats_an_incomplete_backup_at_once() {
+    let mut machine = Machine::with_schedule_on(1);
+    machine.missing = vec!["claim a/b: its node is away".into()];
+    machine.run_for_minutes(66);
+    machine.missing.clear();
+    machine.set(PlanChange::default());
+    assert_eq!(machine.failure(), None);
+}
+
+#[test]
+fn only_a_new_schedule_needs_a_passphrase() {
+    let mut machine = Machine::with_schedule_on(1);
+    machine.change(&ChangeSchedule::End);
+    let at = |member| PlanChange {
+        place: Some(place(member)),
+        ..PlanChange::default()
+    };
+    let view = machine.driver.store.view();
+    let refusal = ChangeSchedule::Set(at(1)).outcome(&view, Timestamp::EPOCH);
+    assert!(refusal.unwrap_err().message.contains("needs a passphrase"));
+
+    machine.change(&ChangeSchedule::Adopt(at(2)));
+    machine.set(at(1));
+    assert_eq!(machine.schedule().plan.passphrase, None);
+    assert!(machine.schedule().progress.last_complete.is_some());
+    machine.set(PlanChange {
+        passphrase: Some(passphrase()),
+        ..PlanChange::default()
+    });
+    machine.set(at(2));
+    assert_eq!(machine.schedule().plan.passphrase, Some(passphrase()));
 }
 
 #[test]
@@ -185,7 +288,7 @@ fn a_laptop_catches_up_after_it_has_slept() {
 }
 
 #[test]
-fn an_incomplete_backup_fails_is_repeated_early_once_and_removes_no_complete_one() {
+fn an_incomplete_backup_fails_is_repeated_with_a_backoff_and_removes_no_complete_one() {
     let mut machine = Machine::with_schedule_on(1);
     machine.run_for_minutes(60);
     machine.missing = vec!["claim a/b: its node is away".into()];
@@ -194,7 +297,7 @@ fn an_incomplete_backup_fails_is_repeated_early_once_and_removes_no_complete_one
         ..PlanChange::default()
     });
     machine.run_for_minutes(130);
-    let expected = ["00:00", "01:00", "02:05 incomplete", "03:05 incomplete"];
+    let expected = ["00:00", "01:00", "02:15 incomplete", "02:35 incomplete"];
     assert_eq!(machine.names(), expected);
     let failure = machine.failure().unwrap();
     assert_eq!(failure, "it lacks the claim a/b: its node is away");
@@ -284,6 +387,7 @@ fn a_schedule_needs_a_directory_and_values_in_range() {
             place,
             every_seconds,
             keep,
+            passphrase: Some(passphrase()),
         });
         let refusal = change.outcome(&view, Timestamp::EPOCH).unwrap_err();
         assert_eq!(refusal.code, 400);

@@ -8,9 +8,10 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::rc::Rc;
 
+use cap_std::fs::Dir;
 use tar::{Archive, Entry, EntryType};
 
-use super::{BYTES_MAX, ENTRIES_MAX};
+use super::{BYTES_MAX, ENTRIES_MAX, attributes};
 
 /// The maximum size of one entry's headers. It is enough for the ranges of any sparse file that a
 /// sender accepts.
@@ -101,6 +102,12 @@ impl<R: Read> Reader<R> {
     pub(super) fn unpack(&mut self, destination: &Path) -> io::Result<bool> {
         // On Windows only the canonical form allows long paths.
         let destination = destination.canonicalize()?;
+        let top = Dir::open_ambient_dir(&destination, cap_std::ambient_authority())?;
+        let unpack = |entry: &mut Entry<'_, Limited<R>>| {
+            let attributes = attributes::of_entry(entry)?;
+            entry.unpack_in(&destination)?;
+            attributes::write(&top, &entry.path()?, &attributes)
+        };
         let mut has_sparse_files = false;
         // The directories above the current entry. Each gets its mode after its contents, because
         // the mode may forbid writing.
@@ -115,37 +122,33 @@ impl<R: Read> Reader<R> {
             while let Some(mut complete) =
                 open.pop_if(|last| !last.path().is_ok_and(|last| is_above(&last)))
             {
-                complete.unpack_in(&destination)?;
+                unpack(&mut complete)?;
             }
             let kind = entry.header().entry_type();
             has_sparse_files |= kind.is_gnu_sparse();
             if kind.is_dir() {
                 open.push(entry);
             } else {
-                entry.unpack_in(&destination)?;
+                unpack(&mut entry)?;
             }
         }
         while let Some(mut complete) = open.pop() {
-            complete.unpack_in(&destination)?;
+            unpack(&mut complete)?;
         }
         Ok(has_sparse_files)
     }
 }
 
+pub(super) fn unknown_kind() -> io::Error {
+    io::Error::other("the archive has an entry of an unknown kind")
+}
+
 fn check(entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-    let is_known = matches!(
-        entry.header().entry_type(),
-        EntryType::Regular
-            | EntryType::GNUSparse
-            | EntryType::Directory
-            | EntryType::Symlink
-            | EntryType::Link
-    );
-    // A PAX extension could give the entry a different size than its header states.
-    if !is_known || entry.pax_extensions()?.is_some() {
-        return Err(io::Error::other(
-            "the archive has an entry of an unknown kind",
-        ));
+    let has_attributes = !attributes::of_entry(entry)?.is_empty();
+    match entry.header().entry_type() {
+        EntryType::Regular | EntryType::GNUSparse | EntryType::Directory => {}
+        EntryType::Symlink | EntryType::Link if !has_attributes => {}
+        _ => return Err(unknown_kind()),
     }
     let target_bytes = entry.link_name_bytes().map_or(0, |target| target.len());
     if entry.path_bytes().len().max(target_bytes) > NAME_BYTES_MAX {

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use tar::{EntryType, Header};
 
+use super::attributes::ExtendedAttributes;
 use super::contents::Checksum;
 use super::source::Data;
 use super::{FILES, Packer, check_bounds, incomplete};
@@ -85,7 +86,8 @@ pub fn repack(input: &mut dyn Read, out: &mut dyn Write) -> io::Result<Repacked>
         repacked.bytes = repacked.bytes.saturating_add(entry.size());
         let target = entry.link_name()?.map(PathBuf::from);
         let data: Box<dyn Data + '_> = Box::new(Sequential(RefCell::new(entry)));
-        packer.add(path, header, target, kind.is_file().then_some(data))?;
+        let data = kind.is_file().then_some(data);
+        packer.add(path, header, target, data, &ExtendedAttributes::new())?;
     }
     if repacked.entries == 0 {
         return Err(incomplete());

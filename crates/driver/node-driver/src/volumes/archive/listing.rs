@@ -7,6 +7,7 @@ use coracle_base::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tar::EntryType;
 
+use super::attributes::{self, ExtendedAttributes};
 use super::contents::{CHUNK_BYTES, data_ranges};
 use super::replicated::os_string;
 use super::source::{Facts, Source};
@@ -58,6 +59,9 @@ pub struct Listed {
     pub mode: u32,
     pub user: u32,
     pub group: u32,
+    /// They follow the page, so that a member of an earlier level can read it.
+    #[serde(skip)]
+    pub attributes: ExtendedAttributes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +84,7 @@ impl Walk {
         is_settled: &dyn Fn(&Path, &Facts) -> bool,
     ) -> io::Result<Page> {
         let mut page = Vec::new();
+        let mut attribute_bytes = 0;
         loop {
             let mut add = |path: &Path, facts: &Facts| {
                 let kind = match facts.kind {
@@ -93,6 +98,11 @@ impl Walk {
                         has_other_names: facts.inode.is_some(),
                     },
                 };
+                let attributes = match kind {
+                    Kind::Symlink(_) => ExtendedAttributes::new(),
+                    _ => top.attributes(path)?,
+                };
+                attribute_bytes += attributes::size_of(&attributes);
                 page.push(Listed {
                     path: WirePath(path.to_owned()),
                     kind,
@@ -102,10 +112,14 @@ impl Walk {
                     mode: facts.mode,
                     user: facts.user,
                     group: facts.group,
+                    attributes,
                 });
                 Ok(())
             };
-            if !self.step(top, &mut add)? || page.len() == PAGE_ENTRIES_MAX {
+            if !self.step(top, &mut add)?
+                || page.len() == PAGE_ENTRIES_MAX
+                || attribute_bytes >= attributes::BYTES_MAX
+            {
                 return Ok(Page {
                     own_user: top.own_user(),
                     entries: page,
@@ -140,6 +154,7 @@ impl ListingCheck {
             return Err(malformed());
         }
         check_bounds(self.count, below)?;
+        attributes::check(&entry.attributes)?;
         self.count += 1;
         if let Kind::File { length, .. } = entry.kind {
             self.bytes = self.bytes.saturating_add(length);
@@ -218,6 +233,7 @@ mod tests {
                     mode: 0,
                     user: 0,
                     group: 0,
+                    attributes: ExtendedAttributes::new(),
                 };
                 check.next(&entry).is_ok()
             })

@@ -15,6 +15,7 @@ use coracle_volume::{
 };
 use tar::{Entry, EntryType, Header};
 
+use super::attributes::{self, ExtendedAttributes};
 use super::contents::Checksum;
 use super::entries::Reader;
 use super::source::{Data, Facts, Inode, Names, Source};
@@ -91,6 +92,8 @@ impl Files<'_> {
                 summary = Some(read_summary(entry)?);
                 continue;
             }
+            let extended = attributes::of_entry(&mut entry)?;
+            attributes::check_has_none(&String::from_utf8_lossy(&path), &extended)?;
             has_sparse_files |= entry.header().entry_type().is_gnu_sparse();
             let added = self.add(&path, &mut entry).map_err(|error| {
                 io::Error::other(format!("{}: {error}", String::from_utf8_lossy(&path)))
@@ -243,6 +246,10 @@ impl Source for Files<'_> {
 
     fn own_user(&self) -> u32 {
         0
+    }
+
+    fn attributes(&self, _: &Path) -> io::Result<ExtendedAttributes> {
+        Ok(ExtendedAttributes::new())
     }
 }
 

@@ -31,9 +31,11 @@ use tar::EntryType;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
+use super::attributes::{self, ExtendedAttributes};
 use super::contents::{CHUNK_BYTES, Checksum, data_ranges};
 use super::source::{Data, Facts, Names, Source, Walked};
 use super::{Summary, Walk, pack_with};
+use crate::volumes::capture::{BackupMemory, Borrowed};
 
 /// How long ago a settled file was last changed. It is far longer than a tick of any file system's
 /// clock, and than a write that has set the time but not yet stored its data.
@@ -49,6 +51,11 @@ const BLOCK_BYTES: usize = 16 << 10;
 /// The largest settled file that shares its copy's file with others. Creating and removing a file
 /// would cost more than copying this much.
 const SPOOLED_BYTES_MAX: u64 = 1 << 20;
+/// The memory of a listed entry without its path. A new listing is made beside the last one, and a
+/// walk holds the paths of a whole directory.
+const ENTRY_BYTES: usize = 2 * size_of::<Entry>() + 128;
+/// The smallest node of a map, which a file with extended attributes takes too.
+const MAP_BYTES: usize = 640;
 
 /// What copies must leave free on their disk.
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +94,9 @@ pub(crate) struct Snapshot {
     top: Dir,
     /// In the order of a walk, which is that of their paths.
     entries: Vec<Entry>,
+    /// Covers the largest listing so far, which had `borrowed_bytes`.
+    borrowed: Borrowed,
+    borrowed_bytes: usize,
     /// Holds the copies, which are named by numbers.
     copies: TempDir,
     copy_count: u64,
@@ -100,6 +110,7 @@ struct Entry {
     path: PathBuf,
     facts: Facts,
     link_target: Option<PathBuf>,
+    attributes: ExtendedAttributes,
     is_settled: bool,
     copy: Option<FileCopy>,
     /// Where the spool has the file. Only a settled one is there.
@@ -124,13 +135,18 @@ pub(crate) enum Files {
 impl Snapshot {
     /// Lists a directory, and finds the files that have settled. The copies will be in a temporary
     /// directory below `staging`.
-    pub(crate) fn begin(directory: PathBuf, staging: &Path) -> io::Result<Self> {
-        Self::begin_with(directory, staging, SETTLED_AFTER)
+    pub(crate) fn begin(
+        directory: PathBuf,
+        staging: &Path,
+        memory: &BackupMemory,
+    ) -> io::Result<Self> {
+        Self::begin_with(directory, staging, memory, SETTLED_AFTER)
     }
 
     pub(super) fn begin_with(
         directory: PathBuf,
         staging: &Path,
+        memory: &BackupMemory,
         settled_after: Duration,
     ) -> io::Result<Self> {
         create_private_dir(staging)?;
@@ -140,6 +156,8 @@ impl Snapshot {
             top: open(&directory)?,
             directory,
             entries: Vec::new(),
+            borrowed: memory.nothing(),
+            borrowed_bytes: 0,
             spool: Mutex::new(tempfile::tempfile_in(copies.path())?),
             copies,
             copy_count: 0,
@@ -167,21 +185,35 @@ impl Snapshot {
         let earlier = std::mem::take(&mut self.entries);
         self.entries.reserve_exact(earlier.len());
         let mut earlier = earlier.into_iter().peekable();
-        Walk::all(&Walked::new(&self.top), &mut |path, facts| {
+        let top = Walked::new(&self.top);
+        let mut bytes = 0;
+        Walk::all(&top, &mut |path, facts| {
             let is_link = facts.kind == Some(EntryType::Symlink);
             let link_target = is_link.then(|| self.top.link_target(path)).transpose()?;
             while earlier.next_if(|removed| *removed.path < *path).is_some() {}
             let known = earlier.next_if(|known| known.path == path);
             let settled = known.as_ref();
             let settled = settled.filter(|known| known.is_settled && known.facts.is_same(*facts));
-            self.entries.push(Entry {
+            let attributes = match (settled, facts.kind) {
+                (Some(known), _) => known.attributes.clone(),
+                (_, Some(EntryType::Regular | EntryType::Directory)) => top.attributes(path)?,
+                _ => ExtendedAttributes::new(),
+            };
+            let entry = Entry {
                 path: path.to_owned(),
                 facts: *facts,
                 link_target,
+                attributes,
                 is_settled: settled.is_some(),
                 spooled_at: settled.and_then(|known| known.spooled_at),
                 copy: known.and_then(|known| known.copy),
-            });
+            };
+            bytes += entry.memory();
+            if bytes > self.borrowed_bytes {
+                self.borrowed.grow((bytes - self.borrowed_bytes) as u64)?;
+                self.borrowed_bytes = bytes;
+            }
+            self.entries.push(entry);
             Ok(())
         })
     }
@@ -273,6 +305,18 @@ impl Snapshot {
 }
 
 impl Entry {
+    fn memory(&self) -> usize {
+        let target = self.link_target.as_ref();
+        let attributes = match attributes::size_of(&self.attributes) {
+            0 => 0,
+            bytes => bytes + MAP_BYTES,
+        };
+        ENTRY_BYTES
+            + 2 * self.path.as_os_str().len()
+            + target.map_or(0, |target| target.as_os_str().len())
+            + attributes
+    }
+
     fn is_file(&self) -> bool {
         self.facts.kind == Some(EntryType::Regular)
     }
@@ -485,6 +529,10 @@ impl Source for Snapshot {
 
     fn own_user(&self) -> u32 {
         self.top.own_user()
+    }
+
+    fn attributes(&self, path: &Path) -> io::Result<ExtendedAttributes> {
+        Ok(self.entry(path)?.attributes.clone())
     }
 }
 

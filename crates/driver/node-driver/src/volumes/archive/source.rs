@@ -14,6 +14,8 @@ use std::time::SystemTime;
 use cap_std::fs::{Dir, Metadata, OpenOptions};
 use tar::EntryType;
 
+use super::attributes::{self, ExtendedAttributes};
+
 /// A tree of files. Paths are relative to its top. An error of the kind `NotFound` means that a pod
 /// has removed the file, which is then left out.
 pub trait Source {
@@ -23,11 +25,8 @@ pub trait Source {
     fn data(&self, path: &Path) -> io::Result<Box<dyn Data + '_>>;
     /// The owner of the files that WebAssembly pods create.
     fn own_user(&self) -> u32;
-    /// Whether a file or a directory has extended attributes in the namespace `user`. Those of the
-    /// system, such as SELinux labels, belong to the machine.
-    fn has_attributes(&self, _path: &Path) -> bool {
-        false
-    }
+    /// The path must be that of a regular file or a directory.
+    fn attributes(&self, path: &Path) -> io::Result<ExtendedAttributes>;
 }
 
 /// The names in a directory, in any order.
@@ -134,20 +133,8 @@ impl Source for Dir {
         super::own_user()
     }
 
-    #[cfg(target_os = "linux")]
-    fn has_attributes(&self, path: &Path) -> bool {
-        /// Linux's limit for the names of one file's attributes.
-        const NAMES_BYTES_MAX: usize = 64 << 10;
-
-        let Ok(file) = open_without_blocking(self, path) else {
-            return false;
-        };
-        let mut names = Vec::with_capacity(NAMES_BYTES_MAX);
-        let listed = rustix::fs::flistxattr(&file, rustix::buffer::spare_capacity(&mut names));
-        listed.is_ok()
-            && names
-                .split(|byte| *byte == 0)
-                .any(|name| name.starts_with(b"user."))
+    fn attributes(&self, path: &Path) -> io::Result<ExtendedAttributes> {
+        attributes::read(self, path)
     }
 }
 
@@ -163,19 +150,27 @@ impl<'a> Walked<'a> {
         let parent = RefCell::default();
         Self { top, parent }
     }
-}
 
-impl Source for Walked<'_> {
-    fn facts(&self, path: &Path) -> io::Result<Facts> {
+    fn in_parent<T>(&self, path: &Path, read: fn(&Dir, &Path) -> io::Result<T>) -> io::Result<T> {
         let Some((parent, name)) = path.parent().zip(path.file_name()) else {
-            return self.top.facts(path);
+            return read(self.top, path);
         };
         let mut open = self.parent.borrow_mut();
         let (_, directory) = match &mut *open {
             Some(open) if open.0 == parent => open,
             other => other.insert((parent.to_owned(), self.top.open_dir(parent)?)),
         };
-        directory.facts(Path::new(name))
+        read(directory, Path::new(name))
+    }
+}
+
+impl Source for Walked<'_> {
+    fn facts(&self, path: &Path) -> io::Result<Facts> {
+        self.in_parent(path, Source::facts)
+    }
+
+    fn attributes(&self, path: &Path) -> io::Result<ExtendedAttributes> {
+        self.in_parent(path, Source::attributes)
     }
 
     fn names(&self, directory: &Path) -> io::Result<Names<'_>> {
@@ -196,7 +191,7 @@ impl Source for Walked<'_> {
 }
 
 /// A pod may have replaced the file with a pipe, which would block until there is a writer.
-fn open_without_blocking(top: &Dir, path: &Path) -> io::Result<cap_std::fs::File> {
+pub(super) fn open_without_blocking(top: &Dir, path: &Path) -> io::Result<cap_std::fs::File> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     cap_std::fs::OpenOptionsExt::custom_flags(

@@ -278,18 +278,39 @@ fn an_export_leaves_out_pipes_and_sockets_and_an_import_removes_them() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn an_archive_cannot_replace_files_with_extended_attributes() {
+fn extended_attributes_survive_in_a_directory_and_are_refused_by_a_replicated_volume() {
+    use std::os::unix::fs::PermissionsExt as _;
+
     let source = tempfile::tempdir().unwrap();
-    let file = source.path().join("photo");
-    fs::write(&file, "").unwrap();
-    let check = || {
-        let node = tempfile::tempdir().unwrap();
-        let archive = packed(source.path());
-        let summary = unpack(archive.as_slice(), &node.path().join("staging"));
-        summary.unwrap().check_can_replace()
-    };
-    check().unwrap();
-    rustix::fs::setxattr(&file, "user.tag", b"x", rustix::fs::XattrFlags::empty()).unwrap();
-    let error = check().unwrap_err().to_string();
-    assert!(error.contains("photo has extended attributes"), "{error}");
+    let long = "n".repeat(200);
+    fs::create_dir(source.path().join("album")).unwrap();
+    fs::write(source.path().join(&long), "").unwrap();
+    let sparse = File::create(source.path().join("album/photo")).unwrap();
+    sparse.write_all_at(b"end", 1 << 20).unwrap();
+    let names = [".", "album", "album/photo", &long];
+    let expected = ExtendedAttributes::from([
+        ("user.a=b".to_owned(), b"two\nlines\0\xff".to_vec()),
+        ("user.empty".to_owned(), Vec::new()),
+    ]);
+    for path in names.map(|name| source.path().join(name)) {
+        for (name, value) in &expected {
+            rustix::fs::setxattr(&path, name, value, rustix::fs::XattrFlags::empty()).unwrap();
+        }
+    }
+    let read_only = fs::Permissions::from_mode(0o444);
+    sparse.set_permissions(read_only).unwrap();
+    let archive = packed(source.path());
+
+    let node = tempfile::tempdir().unwrap();
+    let staging = node.path().join("staging");
+    let summary = unpack(archive.as_slice(), &staging).unwrap();
+    summary.check_can_replace().unwrap();
+    let copy = Dir::open_ambient_dir(staging.join(FILES), cap_std::ambient_authority()).unwrap();
+    for name in names {
+        assert_eq!(copy.attributes(Path::new(name)).unwrap(), expected);
+    }
+    assert_eq!(copy.facts(Path::new("album/photo")).unwrap().mode, 0o444);
+
+    let error = payload(archive.as_slice()).unwrap_err().to_string();
+    assert!(error.contains("a replicated claim cannot keep"), "{error}");
 }

@@ -7,9 +7,11 @@
 use std::io;
 
 use bytes::{BufMut as _, Bytes};
-use coracle_peers::transfer::{self, Chunks};
+use coracle_base::wire;
+use coracle_peers::transfer::Chunks;
 use futures_util::{StreamExt as _, stream};
-use tokio::io::AsyncReadExt as _;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
@@ -136,7 +138,7 @@ impl Answer {
     pub async fn next_bytes(&mut self) -> io::Result<Option<Bytes>> {
         while self.zeros == 0 {
             let input = self.input.take();
-            let mut input = input.ok_or_else(|| io::Error::other("the transfer has failed"))?;
+            let mut input = input.ok_or_else(transfer_failed)?;
             let frame = Frame::read(&mut input).await?;
             self.input = Some(input);
             match frame {
@@ -161,16 +163,49 @@ impl Answer {
         chunks.boxed()
     }
 
-    /// Returns the next item as a whole.
-    pub(super) async fn into_value(self) -> io::Result<Vec<u8>> {
-        let value = transfer::collect(self.into_item(), VALUE_BYTES_MAX).await;
-        value.map_err(io::Error::other)
+    /// Decodes the next item.
+    pub(super) async fn next_value<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let mut value = Vec::new();
+        while let Some(bytes) = self.next_bytes().await? {
+            if value.len() + bytes.len() > VALUE_BYTES_MAX {
+                let message = format!("the response has more than {VALUE_BYTES_MAX} bytes");
+                return Err(io::Error::other(message));
+            }
+            value.extend_from_slice(&bytes);
+        }
+        wire::decode(&value).map_err(io::Error::other)
     }
+
+    /// Returns whether another item follows the one that has ended.
+    pub(super) async fn has_more(&mut self) -> io::Result<bool> {
+        let input = self.input.as_mut().ok_or_else(transfer_failed)?;
+        loop {
+            match input.fill_buf().await?.first() {
+                Some(b'W') => drop(Frame::read(input).await?),
+                tag => return Ok(tag.is_some()),
+            }
+        }
+    }
+}
+
+fn transfer_failed() -> io::Error {
+    io::Error::other("the transfer has failed")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_heartbeat_after_the_last_item_is_no_further_item() {
+        let frames = [Frame::Done, Frame::Working, Frame::Done, Frame::Working];
+        let frames = stream::iter(frames.map(|frame| Ok(frame.encode())));
+        let mut answer = Answer::new(frames.boxed());
+        for has_more in [true, false] {
+            answer.next_value::<()>().await.unwrap();
+            assert_eq!(answer.has_more().await.unwrap(), has_more);
+        }
+    }
 
     #[tokio::test]
     async fn a_failed_item_spoils_no_other_and_one_that_is_cut_off_is_not_complete() {

@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::frames::{Frame, FrameWriter};
-use super::{Failures, Step, Wanted};
+use super::{BackupMemory, Failures, Step, Wanted};
 use crate::node::{Pause, PauseError};
-use crate::volumes::archive::listing::{Piece, WirePath, read_file};
+use crate::volumes::archive::listing::{Page, Piece, WirePath, read_file};
 use crate::volumes::archive::snapshot::{CLOCK_TICK, Files, Reserve, SETTLED_AFTER, Snapshot};
 use crate::volumes::archive::{self, ReplicatedFiles, Source, Walk};
 use crate::volumes::{Directories, STAGING, Urgency, VolumeError, Volumes};
@@ -35,6 +35,7 @@ pub(super) struct Session {
     directories: Arc<Directories>,
     node: String,
     tasks: Handle,
+    memory: BackupMemory,
     /// Canceled when the member stops, or the capture ends.
     ended: CancellationToken,
     captured: RwLock<Captured>,
@@ -84,6 +85,7 @@ impl Session {
     pub(super) fn new(volumes: Volumes, directories: Arc<Directories>, node: String) -> Arc<Self> {
         Arc::new(Self {
             ended: volumes.link.replica.shutdown.child_token(),
+            memory: volumes.backup_memory(),
             volumes,
             directories,
             node,
@@ -131,7 +133,13 @@ impl Session {
             Step::Pause(pods) => wire::encode(&self.pause(pods)?),
             Step::Finish => wire::encode(&self.finish()?),
             Step::Resume => wire::encode(&self.resume()?),
-            Step::List(volume) => self.list(&volume)?,
+            Step::List(volume) => {
+                let page = self.list(&volume)?;
+                frames.write_all(&wire::encode(&page))?;
+                frames.add(&Frame::Done)?;
+                let attributes = page.entries.iter().map(|entry| &entry.attributes);
+                wire::encode(&attributes.collect::<Vec<_>>())
+            }
             Step::Archive(volume) => return Ok(self.archive(&volume, frames)?),
             Step::Read(volume, files) => return self.read(&volume, &files, frames),
         };
@@ -203,7 +211,7 @@ impl Session {
             .local_directory(&self.directories, &self.node, name);
         let directory = self.wait_for(finding)?;
         let staging = self.directories.root()?.join(STAGING);
-        Snapshot::begin(directory, &staging).map_err(VolumeError::Snapshot)
+        Snapshot::begin(directory, &staging, &self.memory).map_err(VolumeError::Snapshot)
     }
 
     fn pause(&self, pods: Vec<String>) -> Result<Failures, VolumeError> {
@@ -301,8 +309,8 @@ impl Session {
         frames.add(&summary.error.map_or(Frame::Done, Frame::Failed))
     }
 
-    /// Returns the next page of a volume's listing, encoded.
-    fn list(&self, volume: &str) -> Result<Vec<u8>, VolumeError> {
+    /// Returns the next page of a volume's listing.
+    fn list(&self, volume: &str) -> Result<Page, VolumeError> {
         let captured = self.captured.read();
         let mut walks = self.walks.lock();
         let walk = walks.entry(volume.to_owned()).or_default();
@@ -313,7 +321,7 @@ impl Session {
             let files = ReplicatedFiles(&**files);
             walk.next_page(&files, &|_, facts| facts.changed + SETTLED_AFTER <= *time)
         };
-        Ok(wire::encode(&page.map_err(VolumeError::Snapshot)?))
+        page.map_err(VolumeError::Snapshot)
     }
 
     fn read(

@@ -34,7 +34,8 @@ impl Node {
     fn begin(&self, settled_after: Duration) -> Snapshot {
         self.until_next_tick();
         let staging = self.0.path().join("staging");
-        Snapshot::begin_with(self.file(""), &staging, settled_after).unwrap()
+        let memory = BackupMemory::default();
+        Snapshot::begin_with(self.file(""), &staging, &memory, settled_after).unwrap()
     }
 
     /// Waits until a write would give a file a later time than all files have.
@@ -149,4 +150,21 @@ fn a_file_that_the_last_backup_has_is_not_copied_but_a_later_write_is() {
     };
     assert!(is_copied("notes") && !snapshot.is_settled(Path::new("./notes")));
     assert_eq!(is_copied("photo"), !make_writes_set_times(&node.file("")));
+}
+
+#[test]
+fn a_listing_borrows_its_memory_and_fails_with_the_amounts() {
+    let node = Node::with(&["a", "b/c"]);
+    let spare = coracle_runtime::budget::SpareMemory::default();
+    let memory = BackupMemory::new(&spare);
+    let begin = || Snapshot::begin(node.file(""), &node.0.path().join("staging"), &memory);
+    let snapshot = begin().unwrap();
+    assert!(spare.lent() >= 4 * ENTRY_BYTES as u64);
+    drop(snapshot);
+    assert_eq!(spare.lent(), 0);
+
+    spare.set_limit(0);
+    let _guaranteed = memory.borrow(32 << 20).unwrap();
+    let error = begin().err().unwrap().to_string();
+    assert!(error.contains("needs over 32.0 MiB of memory"), "{error}");
 }
