@@ -163,7 +163,7 @@ async fn back_up(members: &[Node], nas: &Path, passphrase: &Path) -> anyhow::Res
             .args(["settings", "--backup-every", every, "--backup-dir"])
             .arg(nas);
         // Deriving its key is no part of a later backup's cost.
-        if snapshots().is_empty() {
+        if snapshots() == 0 {
             settings.arg("--backup-passphrase-file").arg(passphrase);
         }
         output(&mut settings)
