@@ -186,9 +186,19 @@ impl HostNetwork {
         // Test the lock first, to avoid starting a helper for nothing. Then release it, so that a
         // process without a working helper does not hold it.
         drop(acquire()?);
+        let privileged = Arc::clone(&self.privileged);
+        let shutdown = self.plane.shutdown.clone();
+        let reporting = async {
+            tokio::time::sleep(privileged::SLOW_START).await;
+            let message = "the member is waiting for Docker Engine, which is slow to start the \
+                           helper that routes containers and this machine to Services";
+            self.report(false, "HelperStarting", message.into()).await;
+            std::future::pending::<!>().await
+        };
         let ready = tokio::select! {
-            ready = self.privileged.ready() => ready,
-            () = self.plane.shutdown.cancelled() => return Ok(()),
+            ready = privileged.ready() => ready,
+            () = shutdown.cancelled() => return Ok(()),
+            never = reporting => match never {},
         };
         ready.map_err(|error| Refusal(UNPRIVILEGED, error.to_string()))?;
         let _lock = acquire()?;

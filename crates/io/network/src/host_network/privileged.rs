@@ -38,8 +38,10 @@ use super::{Condition, lock, passed_socket, tools};
 use crate::Range;
 use crate::dialer::Protocol;
 
-/// How long a helper may take to send its first message, and to exit.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// After this time, a helper's start is reported as slow. It is still awaited, because another
+/// start would only add to the load of a slow machine.
+pub(super) const SLOW_START: Duration = Duration::from_secs(20);
+/// How long a helper may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a command may take. The kernel needs a while to load a table with many policies.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
@@ -207,8 +209,6 @@ pub enum HelperError {
     Io(#[from] io::Error),
     #[error("it exited immediately")]
     Exited,
-    #[error("it did not start within {} seconds", START_TIMEOUT.as_secs())]
-    Timeout,
     #[error("the Engine's network is not this process' own: it is rootless, or on another machine")]
     OtherNetwork,
     #[error("the Engine gives it no privileges: it is rootless")]
@@ -318,7 +318,10 @@ impl Privileged {
         address: SocketAddr,
         protocol: Protocol,
     ) -> Option<io::Result<OwnedFd>> {
-        let commands = self.helper.lock().await.as_ref()?.commands.clone();
+        // Other ports must not wait for a slow start.
+        let helper = timeout(SLOW_START, self.helper.lock()).await.ok()?;
+        let commands = helper.as_ref()?.commands.clone();
+        drop(helper);
         if commands.is_closed() {
             return None;
         }
@@ -378,18 +381,12 @@ pub(super) struct Helper {
 
 impl Helper {
     async fn start(helpers: &dyn Helpers) -> Result<Self, HelperError> {
-        let starting = async {
-            let stream = helpers.start().await.map_err(HelperError::Launch)?;
-            let mut stream = BufStream::new(stream.compat());
-            let environment: Option<Environment> = receive(&mut stream).await?;
-            environment
-                .ok_or(HelperError::Exited)?
-                .check(&Environment::here())?;
-            Ok::<_, HelperError>(stream)
-        };
-        let stream = timeout(START_TIMEOUT, starting)
-            .await
-            .map_err(|_| HelperError::Timeout)??;
+        let stream = helpers.start().await.map_err(HelperError::Launch)?;
+        let mut stream = BufStream::new(stream.compat());
+        let environment: Option<Environment> = receive(&mut stream).await?;
+        environment
+            .ok_or(HelperError::Exited)?
+            .check(&Environment::here())?;
         Ok(Self::on(stream))
     }
 
@@ -724,6 +721,31 @@ mod tests {
         drop(commands);
         asking.await.unwrap();
         helping.await.unwrap().unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_helper_is_awaited() {
+        #[derive(Debug)]
+        struct Slow;
+
+        impl Helpers for Slow {
+            fn start(&self) -> Starting {
+                Box::pin(async {
+                    tokio::time::sleep(SLOW_START * 10).await;
+                    let (ours, mut theirs) = duplex(1024);
+                    let privileged = Environment {
+                        privileged: true,
+                        ..Environment::here()
+                    };
+                    send(&mut theirs, &privileged).await?;
+                    Ok(Box::pin(ours.compat()) as ByteStream)
+                })
+            }
+        }
+
+        let privileged = unprivileged(Some(Box::new(Slow)));
+        privileged.ready().await.unwrap();
+        assert_eq!(privileged.missing(), None);
     }
 
     #[tokio::test]
