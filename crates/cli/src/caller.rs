@@ -1,5 +1,5 @@
 //! Finds the user behind `sudo`. The kubeconfig belongs to that user, whose later commands run
-//! without `sudo`, while the cluster and its data belong to root.
+//! without `sudo`, while the cluster and its data belong to root. Only a service runs as that user.
 
 use std::path::PathBuf;
 
@@ -32,7 +32,7 @@ pub(crate) fn home_of_root() -> Option<PathBuf> {
 
 /// Returns the UID of the user who ran this command with `sudo`.
 #[cfg(unix)]
-fn caller() -> Option<u32> {
+pub(crate) fn caller() -> Option<u32> {
     caller_in(rustix::process::geteuid().as_raw(), |name| {
         std::env::var(name).ok()
     })

@@ -4,11 +4,15 @@
 //! and remove the service. `process` returns the member's PID, and `state` describes the service in
 //! the words of the platform.
 
+#[cfg(target_os = "linux")]
+mod account;
 #[cfg(target_os = "macos")]
 mod launchd;
 #[cfg(target_os = "linux")]
 mod systemd;
 mod unit;
+#[cfg(target_os = "linux")]
+mod user_unit;
 #[cfg(windows)]
 mod windows;
 
@@ -38,10 +42,13 @@ const INTERVAL: Duration = Duration::from_millis(250);
 #[cfg(not(target_os = "linux"))]
 const START_WAIT: Duration = Duration::from_mins(2);
 
+#[cfg(unix)]
+const BELONGS_TO_SYSTEM: &str = "the service belongs to the system; run the command with sudo";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {
     /// Install and start a service that runs under systemd or launchd, or at login on Windows. It
-    /// is system-wide when run as root, and per-user otherwise
+    /// is system-wide when run with sudo, and per-user otherwise
     Install {
         /// Print the unit instead of installing it
         #[arg(long)]
@@ -81,6 +88,15 @@ pub(crate) async fn run(service: Service) -> Result<()> {
         }
         read => read.unwrap_or_default(),
     };
+    #[cfg(target_os = "linux")]
+    let replaced = match service {
+        Service::Install { .. } if installed.is_empty() => user_unit::UserUnit::of_caller()?,
+        _ => None,
+    };
+    #[cfg(target_os = "linux")]
+    let installed = replaced
+        .as_ref()
+        .map_or(Ok(installed), user_unit::UserUnit::as_system_unit)?;
     match service {
         Service::Install {
             print: true,
@@ -88,6 +104,12 @@ pub(crate) async fn run(service: Service) -> Result<()> {
         } => print_line(Unit::new(manager, &options, &installed)?.text.trim_end()),
         Service::Install { options, .. } => {
             let first = Unit::new(manager, &options, &installed)?;
+            #[cfg(unix)]
+            check_no_system_unit(manager, &first)?;
+            #[cfg(target_os = "linux")]
+            if let Some(replaced) = replaced {
+                replaced.make_way_for(&first.data_dir)?;
+            }
             install(manager, &path, &first).await?;
             // If that start has created the cluster, the unit must require its data from now on.
             let lasting = Unit::new(manager, &options, &installed)?;
@@ -95,6 +117,8 @@ pub(crate) async fn run(service: Service) -> Result<()> {
                 install(manager, &path, &lasting).await?;
             }
             status(manager)?;
+            #[cfg(target_os = "linux")]
+            manager.advise_system_unit();
         }
         Service::Uninstall if path.exists() => {
             manager.uninstall()?;
@@ -102,7 +126,7 @@ pub(crate) async fn run(service: Service) -> Result<()> {
         }
         #[cfg(unix)]
         Service::Uninstall if Manager::System.path()?.exists() => {
-            bail!("the service belongs to the system; run the command with sudo")
+            bail!(BELONGS_TO_SYSTEM)
         }
         Service::Uninstall => print_line("No service is installed."),
         #[cfg(unix)]
@@ -110,6 +134,17 @@ pub(crate) async fn run(service: Service) -> Result<()> {
         Service::Status => status(manager)?,
         #[cfg(windows)]
         Service::Supervise => manager.supervise().await?,
+    }
+    Ok(())
+}
+
+/// Refuses a user's own unit for data that the system's already serves.
+#[cfg(unix)]
+fn check_no_system_unit(manager: Manager, unit: &Unit) -> Result<()> {
+    let text = fs::read_to_string(Manager::System.path()?).unwrap_or_default();
+    let is_served = Manager::parse(&text).is_some_and(|launch| launch.data_dir() == unit.data_dir);
+    if is_served && manager != Manager::System {
+        bail!(BELONGS_TO_SYSTEM);
     }
     Ok(())
 }
@@ -128,6 +163,7 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
     write_unit(path, &unit.text).with_context(|| format!("cannot write {}", path.display()))?;
     #[cfg(unix)]
     if manager == Manager::System
+        && unit.user.is_none()
         && std::os::unix::fs::MetadataExt::uid(&fs::metadata(std::env::current_exe()?)?) != 0
     {
         crate::terminal::note(
@@ -180,6 +216,9 @@ fn status(manager: Manager) -> Result<()> {
     let state = manager.state()?;
     print_line(&format!("State:    {state}"));
     print_line(&format!("Unit:     {}", path.display()));
+    if let Some(user) = &launch.user {
+        print_line(&format!("User:     {user}"));
+    }
     print_line(&format!("Command:  {}", launch.program_arguments.join(" ")));
     print_line(&format!("Log:      {}", manager.log(&launch.data_dir())));
     if !manager.is_running()? {
@@ -209,8 +248,13 @@ fn until(step: &str, limit: Duration, is_done: impl Fn() -> Result<bool>) -> Res
 
 #[cfg(unix)]
 fn output(program: &str, arguments: &[&str]) -> Result<String> {
-    let output = std::process::Command::new(program)
-        .args(arguments)
+    output_of(std::process::Command::new(program).args(arguments))
+}
+
+#[cfg(unix)]
+fn output_of(command: &mut std::process::Command) -> Result<String> {
+    let program = command.get_program().display().to_string();
+    let output = command
         .output()
         .with_context(|| format!("cannot run {program}"))?;
     if !output.status.success() {

@@ -8,7 +8,7 @@ use coracle_runtime::budget::{Budgets, Owner, Resource};
 use coracle_volume::FileSystem;
 use fuser::{BackgroundSession, Config, Filesystem, MountOption, Session, SessionACL};
 
-use crate::mount_point::{MountPoint, random_name};
+use crate::mount_point::{MountPoint, random_name, runtime_dir};
 use crate::pins::{PinError, Pinned};
 use crate::server::{Server, Shared};
 
@@ -94,7 +94,8 @@ impl fmt::Debug for Mount {
 /// # Errors
 ///
 /// Fails without access to `/dev/fuse`. A process that may not call `mount` also needs
-/// `fusermount3`, `user_allow_other` in `/etc/fuse.conf`, and `XDG_RUNTIME_DIR`.
+/// `fusermount3`, `user_allow_other` in `/etc/fuse.conf`, and `XDG_RUNTIME_DIR` or systemd's
+/// `RUNTIME_DIRECTORY`.
 pub fn check() -> io::Result<()> {
     struct Nothing;
     impl Filesystem for Nothing {}
@@ -125,7 +126,7 @@ pub fn remedy() -> Option<&'static str> {
         Some("install fusermount3, as with `sudo apt install fuse3`")
     } else if !allows_others() {
         Some("run `echo user_allow_other | sudo tee -a /etc/fuse.conf`")
-    } else if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
+    } else if runtime_dir().is_none() {
         Some("start the member with XDG_RUNTIME_DIR set, as `coracle service install` does")
     } else {
         None

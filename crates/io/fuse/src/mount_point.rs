@@ -82,11 +82,19 @@ fn parent() -> io::Result<PathBuf> {
     let run = if nix::unistd::geteuid().is_root() {
         PathBuf::from("/run")
     } else {
-        let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-        own.filter(|path| path.is_absolute())
-            .ok_or_else(|| io::Error::other("XDG_RUNTIME_DIR is not set"))?
+        runtime_dir().ok_or_else(|| io::Error::other("XDG_RUNTIME_DIR is not set"))?
     };
     Ok(run.join("coracle/volumes"))
+}
+
+/// Returns the runtime directory of this user's session, or else that of this process's unit.
+pub(crate) fn runtime_dir() -> Option<PathBuf> {
+    let of_session = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+    let of_unit = std::env::var_os("RUNTIME_DIRECTORY").unwrap_or_default();
+    let mut all = of_session
+        .into_iter()
+        .chain(std::env::split_paths(&of_unit));
+    all.find(|path| path.is_absolute())
 }
 
 /// Returns a file name that nobody can guess.

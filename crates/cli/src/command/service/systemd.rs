@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use coracle_api::workload::shutdown::STOP_TIME_MAX;
 
+use super::account::Account;
 use super::unit::Launch;
 use super::{output, remove_unit};
 use crate::failure::advised;
 use crate::terminal::note;
 
-const NAME: &str = "coracle.service";
+pub(super) const NAME: &str = "coracle.service";
 
 /// The systemd instance: the system's for root, and the user's own otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +56,8 @@ impl Manager {
             self,
             &words.join(" "),
             &variables.collect::<Vec<_>>().join(" "),
-            &mounts(launch),
+            &mounts(launch)?,
+            launch.user.as_deref(),
         ))
     }
 
@@ -77,6 +79,7 @@ impl Manager {
                 .map(|word| word.replace("$$", "$"))
                 .collect(),
             environment_variables: words("Environment=")?.iter().filter_map(variable).collect(),
+            user: words("User=")?.pop().filter(|name| name != "root"),
         })
     }
 
@@ -121,6 +124,18 @@ impl Manager {
         self.systemctl(&["restart", NAME]).map(drop)
     }
 
+    /// A user unit cannot be ordered against Docker Engine, and has the groups of the user's first
+    /// login since the boot.
+    pub(super) fn advise_system_unit(self) {
+        let socket = crate::docker::context::socket();
+        let is_system_wide = |socket: PathBuf| socket.exists() && !socket.starts_with("/run/user");
+        if self == Self::User && socket.is_ok_and(is_system_wide) {
+            note(
+                "At a power-off, this service stops at the same time as Docker Engine, and gets at most two minutes. For containers with data, replace it with one that still runs as you: sudo coracle service install",
+            );
+        }
+    }
+
     pub(super) fn uninstall(self) -> Result<()> {
         self.systemctl(&["disable", "--now", NAME])?;
         remove_unit(&self.path()?)?;
@@ -148,11 +163,15 @@ impl Manager {
 }
 
 /// Lists the paths whose disks must be mounted before the member starts, and until it has stopped.
-fn mounts(launch: &Launch) -> String {
+fn mounts(launch: &Launch) -> Result<String> {
+    let default_key_dir = match &launch.user {
+        Some(name) => Some(Account::named(name)?.config_dir().join("coracle/keys")),
+        None => crate::connection::key_dir(),
+    };
     let data_dir = launch.data_dir();
     let key_file = coracle_disk::shared_key_file(&data_dir).ok().flatten();
     let key_dir = key_file.and_then(|file| Some(file.parent()?.to_owned()));
-    let paths = [Some(data_dir), key_dir.or_else(crate::connection::key_dir)];
+    let paths = [Some(data_dir), key_dir.or(default_key_dir)];
     let mut words = Vec::new();
     for path in paths.into_iter().flatten() {
         // systemd follows no symbolic links here.
@@ -170,19 +189,43 @@ fn mounts(launch: &Launch) -> String {
                 .map(quoted),
         );
     }
-    words.join(" ")
+    Ok(words.join(" "))
 }
 
-fn text(manager: Manager, command: &str, variables: &str, mounts: &str) -> String {
+/// Returns the settings that name a system unit's user. `User` also sets HOME, and looks up the
+/// user's groups at each start.
+fn user_settings(user: Option<&str>) -> String {
+    let Some(user) = user else {
+        return "User=root\n".into();
+    };
+    format!(
+        "User={user}
+# For the shared address, the routes to Services, and ports below 1024.
+AmbientCapabilities=CAP_NET_ADMIN CAP_NET_RAW CAP_NET_BIND_SERVICE
+# For the mounts of replicated claims, and the Secrets of containers, which outlive a failed member.
+RuntimeDirectory=coracle-service
+RuntimeDirectoryMode=0700
+RuntimeDirectoryPreserve=yes
+"
+    )
+}
+
+fn text(
+    manager: Manager,
+    command: &str,
+    variables: &str,
+    mounts: &str,
+    user: Option<&str>,
+) -> String {
     // `After` also orders shutdown, so the member exits while the network and Docker Engine are
-    // still up. `User` sets HOME.
+    // still up.
     let (order, user, target) = match manager {
         Manager::System => (
             "Wants=network-online.target\nAfter=network-online.target docker.service\n",
-            "User=root\n",
+            user_settings(user),
             "multi-user",
         ),
-        Manager::User => ("", "", "default"),
+        Manager::User => ("", String::new(), "default"),
     };
     let stop_seconds = STOP_TIME_MAX.as_secs();
     format!(

@@ -9,6 +9,8 @@ use clap::{Args as _, FromArgMatches as _};
 use serde::{Deserialize, Serialize};
 
 use super::Manager;
+#[cfg(target_os = "linux")]
+use super::account::Account;
 use crate::args::Backups;
 use crate::backup_schedule;
 use crate::member_options::{self, Up};
@@ -34,6 +36,9 @@ pub(super) struct Launch {
     pub(super) program_arguments: Vec<String>,
     #[serde(default)]
     pub(super) environment_variables: BTreeMap<String, String>,
+    /// The user that a system unit runs as, unless that is root.
+    #[serde(skip)]
+    pub(super) user: Option<String>,
 }
 
 /// A service file in its manager's format.
@@ -41,6 +46,56 @@ pub(super) struct Launch {
 pub(super) struct Unit {
     pub(super) text: String,
     pub(super) data_dir: PathBuf,
+    /// See [`Launch::user`].
+    #[cfg_attr(windows, expect(dead_code, reason = "it is always `None` there"))]
+    pub(super) user: Option<String>,
+}
+
+/// Whose member a unit runs.
+struct Owner {
+    /// See [`Launch::user`].
+    user: Option<String>,
+    data_dir: PathBuf,
+    /// The default kubeconfig, if it is not that of this command.
+    kubeconfig: Option<PathBuf>,
+}
+
+impl Owner {
+    /// An installed unit keeps its user, and its data unless `data_dir` names other data.
+    #[cfg_attr(
+        not(target_os = "linux"),
+        expect(
+            unused_variables,
+            reason = "only systemd runs a member as another user"
+        )
+    )]
+    fn choose(manager: Manager, data_dir: Option<PathBuf>, installed: &str) -> Result<Self> {
+        let launch = Manager::parse(installed);
+        let kept = launch.as_ref().map(Launch::data_dir);
+        let kept = kept.filter(|path| path.is_absolute());
+        let data_dir = data_dir.map(absolute).transpose()?.or(kept);
+        #[cfg(target_os = "linux")]
+        {
+            let account = match launch.and_then(|launch| launch.user) {
+                _ if manager == Manager::User => None,
+                Some(name) => Some(Account::named(&name)?),
+                None if installed.is_empty() => Account::choose(data_dir.as_deref())?,
+                None => None,
+            };
+            if let Some(account) = account {
+                return Ok(Self {
+                    data_dir: data_dir.unwrap_or_else(|| account.data_dir()),
+                    kubeconfig: Some(account.kubeconfig()),
+                    user: Some(account.0.name),
+                });
+            }
+        }
+        Ok(Self {
+            user: None,
+            data_dir: absolute(data_dir.map_or_else(connection::default_data_dir, Ok)?)?,
+            kubeconfig: None,
+        })
+    }
 }
 
 impl Launch {
@@ -88,11 +143,11 @@ impl Unit {
                 "a service takes no --memory, -d or -f: it keeps its state, and `coracle up -f` applies manifests to it once"
             );
         }
-        let data_dir = absolute(
-            up.selector
-                .data_dir
-                .map_or_else(connection::default_data_dir, Ok)?,
-        )?;
+        let Owner {
+            user,
+            data_dir,
+            kubeconfig,
+        } = Owner::choose(manager, up.selector.data_dir, installed)?;
         // The service itself must start even without its backup disk, so only this check can refuse.
         backup_schedule::check(&up.backups, Some(&data_dir))?;
         if !installed.contains(&format!("--{}=", Backups::DIRECTORY_OPTION)) {
@@ -110,7 +165,8 @@ impl Unit {
             None => own_variables()?,
         };
         if !environment_variables.contains_key(KUBECONFIG) {
-            let files = kubeconfig::Files::select(up.selector.kubeconfig.as_deref())?;
+            let default = kubeconfig.filter(|_| std::env::var_os(KUBECONFIG).is_none());
+            let files = kubeconfig::Files::select(up.selector.kubeconfig.or(default).as_deref())?;
             let paths = files.paths().iter().map(absolute);
             match paths.collect::<Result<Vec<_>, _>>()?.as_slice() {
                 [only] => words.push(option("kubeconfig", only.as_os_str())?),
@@ -152,8 +208,10 @@ impl Unit {
             text: manager.text(&Launch {
                 program_arguments: words,
                 environment_variables,
+                user: user.clone(),
             })?,
             data_dir,
+            user,
         })
     }
 }
