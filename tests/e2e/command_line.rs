@@ -9,6 +9,7 @@ pub(crate) mod develop;
 pub(crate) mod diagnosis;
 pub(crate) mod everyday;
 pub(crate) mod mistakes;
+pub(crate) mod service;
 pub(crate) mod starts;
 pub(crate) mod verdict;
 pub(crate) mod waits;
@@ -27,6 +28,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     diagnosis::TESTS,
     everyday::TESTS,
     mistakes::TESTS,
+    service::TESTS,
     starts::TESTS,
     verdict::TESTS,
     waits::TESTS,

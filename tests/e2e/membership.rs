@@ -11,6 +11,7 @@ pub(crate) mod members;
 pub(crate) mod releases;
 pub(crate) mod revocation;
 pub(crate) mod silence;
+pub(crate) mod sleep;
 pub(crate) mod stopping;
 pub(crate) mod upgrade;
 pub(crate) mod workers;
@@ -28,6 +29,7 @@ pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
     members::TESTS,
     revocation::TESTS,
     silence::TESTS,
+    sleep::TESTS,
     stopping::TESTS,
     releases::TESTS,
     upgrade::TESTS,

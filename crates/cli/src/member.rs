@@ -157,9 +157,10 @@ fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
         .chain(directories.into_iter().flatten())
 }
 
-/// Adds Docker Engine and the routes to pods and Services.
+/// Adds Docker Engine, the routes to pods and Services, and the preparation for a sleep.
 #[cfg(target_os = "linux")]
 fn with_containers(mut builder: coracle::ClusterBuilder, up: &Up) -> coracle::ClusterBuilder {
+    builder = builder.prepare_for_sleep();
     if let Some(socket) = docker_socket(&up.machine.docker) {
         builder = builder.docker(socket);
     }

@@ -724,6 +724,20 @@ impl ClusterBuilder {
         self
     }
 
+    /// Makes the machine wait for a moment before it sleeps, as the program `coracle` does.
+    ///
+    /// The member then pauses the containers with a replicated claim, which could otherwise keep the
+    /// machine awake, and hands over its leadership, the shared address and its databases. This needs
+    /// Linux with systemd-logind, and has no effect elsewhere.
+    ///
+    /// Requires the `daemon` feature.
+    #[cfg(feature = "daemon")]
+    #[must_use]
+    pub fn prepare_for_sleep(mut self) -> Self {
+        self.config.prepares_for_sleep = true;
+        self
+    }
+
     /// Serves Ingresses over HTTP at this address, on every node. The socket is opened once the
     /// first Ingress exists.
     ///

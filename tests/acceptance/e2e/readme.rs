@@ -48,6 +48,7 @@ impl Running {
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
             .env("HOME", self.home.path())
             .env("DOCKER_HOST", "unix:///absent")
+            .env("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/absent")
             .current_dir(self.home.path());
         finish(shell)
     }

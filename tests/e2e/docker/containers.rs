@@ -347,6 +347,10 @@ fn container_exits_are_reported_as_docker_reports_them() {
         "Error",
         "only its child has run out of memory"
     );
+    eventually("an Event reports the kill of the child", || {
+        let events = cluster.events("involvedObject.name=survivor,reason=OOMKilling");
+        events.contains("memory").then_some(()).ok_or(events)
+    });
     let missing = ended("missing");
     assert_eq!(
         container(&missing)["state"]["terminated"]["reason"],

@@ -6,10 +6,12 @@ use coracle_api::annotations::compose::{DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL
 use serde_json::{Value, json};
 
 use super::container_data::{APPLY, cluster_on, coracle};
-use crate::harness::{Cluster, Docker, IMAGE, eventually, machines};
+use crate::harness::{Cluster, Docker, Engine, IMAGE, eventually, machines};
+use crate::membership::sleep::replicated_claim;
 use crate::tests;
 
 tests! {
+    an_engine_that_stops_beside_the_member_lets_a_database_save: [Docker, OwnDocker, Fuse],
     down_lets_a_bind_mount_be_saved_and_fails_if_it_has_to_kill: [Compose, Docker],
     services_stop_in_the_reverse_order_of_their_dependencies: [Compose, Docker],
     down_all_keeps_that_order_across_machines: [Docker, Members(2)],
@@ -170,4 +172,59 @@ fn a_database_that_exits_with_0_on_its_signal_runs_again_after_a_whole_or_a_brok
     cluster.kill();
     cluster.start(&arguments);
     assert_eq!(until_log_has(&cluster, 6)[3..], ["slow", "db-exits", "db"]);
+}
+
+/// At a power-off, systemd stops both at once, unless the member has a system unit.
+fn an_engine_that_stops_beside_the_member_lets_a_database_save() {
+    let mut engine = Engine::new(None);
+    let docker = Docker::at(&engine.host());
+    let mut cluster = cluster_on(&docker);
+    cluster.create("persistentvolumeclaim/data", replicated_claim(&json!({})));
+    // This save takes longer than the Engine's default of ten seconds.
+    let script = "save() { trap '' TERM; sleep 14; echo saved >/data/state; sync; exit; }; \
+                  trap save TERM; echo db $(cat /data/state) >>/files/log; sleep 9999 & wait";
+    let mut db = pod_on(&cluster, &docker, "db", 0);
+    db["spec"]["terminationGracePeriodSeconds"] = 1000.into();
+    db["spec"]["containers"][0]["command"][2] = script.into();
+    let push = |list: &mut Value, item| list.as_array_mut().unwrap().push(item);
+    let claim = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
+    push(&mut db["spec"]["volumes"], claim);
+    let mount = json!({"name": "data", "mountPath": "/data"});
+    push(&mut db["spec"]["containers"][0]["volumeMounts"], mount);
+    db["spec"]["nodeName"].take();
+    cluster.create("pod/db", db);
+    let mut late = pod_on(&cluster, &docker, "late", 9999);
+    late["spec"]["terminationGracePeriodSeconds"] = 2.into();
+    cluster.create("pod/late", late);
+    // The exit of its sandbox would kill this one.
+    let mut shared = pod_on(&cluster, &docker, "shared", 2);
+    shared["spec"]["terminationGracePeriodSeconds"] = 10.into();
+    shared["spec"]["shareProcessNamespace"] = true.into();
+    cluster.create("pod/shared", shared);
+    until_log_has(&cluster, 3);
+    for pod in ["pod/db", "pod/late", "pod/shared"] {
+        cluster.until_ready(pod);
+    }
+
+    engine.send_signal("TERM");
+    cluster.signal("TERM");
+    engine.wait_for_exit();
+    assert!(log(&cluster).contains(&"shared-exits".into()));
+
+    engine.start();
+    cluster.start(&["--docker", docker.socket()]);
+    eventually("the database finds its save", || {
+        let lines = log(&cluster);
+        lines
+            .contains(&"db saved".into())
+            .then_some(())
+            .ok_or(lines)
+    });
+    let status = eventually("the status names the pod that was killed", || {
+        let status = coracle(&cluster, "status").stdout;
+        let is_named = status.contains("Pod default/late was killed while its node stopped");
+        if is_named { Ok(status) } else { Err(status) }
+    });
+    assert_eq!(status.matches("was killed").count(), 1, "{status}");
+    cluster.request("DELETE", "pod/db", &json!({"gracePeriodSeconds": 1}));
 }

@@ -13,7 +13,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::shell_guides::{Machines, NAMES, VISITOR, after_the_laptops_guide, follow_on};
-use crate::harness::{Advice, Docker, IMAGE, Test, built_example, eventually};
+use crate::harness::{Advice, Docker, IMAGE, Logind, Test, built_example, eventually};
 use crate::tests;
 
 tests! {
@@ -27,6 +27,8 @@ tests! {
     ports_are_closed_in_a_cafe_until_the_owner_or_a_majority_opens_them: [Namespaces, Program("curl"), Members(3)],
     the_address_leaves_a_machine_with_another_web_server: [Namespaces, Program("curl"), Members(3)],
     connections_to_the_address_end_before_a_stopping_holder_gives_it_up: [Namespaces, Program("curl"), Members(3)],
+    the_address_leaves_a_machine_before_its_sleep_and_can_return_after_it:
+        [Namespaces, Program("curl"), Members(3), Program("dbus-daemon"), Program("systemd-inhibit"), Python("jeepney")],
     a_host_port_is_closed_in_a_cafe: [Namespaces, Docker, OwnDocker, Program("curl"), Members(3)],
     the_name_leads_to_a_live_member: [Namespaces, Program("avahi-daemon"), Program("curl"), Members(3)],
     the_name_works_beside_the_dns_server_and_after_a_move_to_a_bridge: [Namespaces, Program("avahi-daemon"), Members(2)],
@@ -34,7 +36,7 @@ tests! {
 }
 
 /// The others need Avahi, Engines or minutes, so they run only if the first argument names this module.
-pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(10).0;
+pub(crate) const QUICK_TESTS: &[Test] = TESTS.split_at(11).0;
 
 const GUIDE: &str = include_str!("../../../docs/guides/laptops.md");
 const ADDRESS: &str = "192.168.1.50";
@@ -512,6 +514,23 @@ fn connections_to_the_address_end_before_a_stopping_holder_gives_it_up() {
     for version in VERSIONS {
         machines.until_prints(VISITOR, &format!("tail -2 {version}.log"), "exit 0");
     }
+}
+
+fn the_address_leaves_a_machine_before_its_sleep_and_can_return_after_it() {
+    let machines = Machines::with_address();
+    let mut loginds = [0, 1, 2].map(|host| Logind::start(machines.homes[host].directory()));
+    let holder = || eventually("a member has the address", || machines.only_holder());
+    let first = holder();
+    loginds[first].sleep();
+    assert!(!machines.holders().contains(&first));
+    assert_ne!(holder(), first);
+
+    // The members go on voting, because their machines do not really sleep.
+    loginds[first].wake();
+    for other in (0..VISITOR).filter(|host| *host != first) {
+        loginds[other].sleep();
+    }
+    assert_eq!(holder(), first);
 }
 
 /// Avahi's daemon on the fourth machine, with a `/run` of its own.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::harness::logind::{BUS_VARIABLE, bus_in};
 use crate::harness::{
     Cluster, CommandOutput, Engine, Hosts, built_example, eventually, eventually_within, finish,
     finish_within, program,
@@ -137,6 +138,7 @@ impl Machines {
         shell
             .current_dir(home)
             .env("HOME", home)
+            .env(BUS_VARIABLE, bus_in(home))
             .env("CARGO_TARGET_DIR", "target")
             .env("no_proxy", "*")
             .env("DOCKER_HOST", "unix:///absent");

@@ -199,6 +199,7 @@ impl Machine {
             .env_clear()
             .envs(inherited)
             .env("HOME", HOME)
+            .env("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/absent")
             .env("KUBECONFIG", self.kubeconfig())
             .stdin(Stdio::null())
             .stdout(file.try_clone().expect("a file can be shared"))

@@ -18,6 +18,9 @@ pub const NOT_WEBASSEMBLY: &str = "not WebAssembly";
 pub const NODE_MEMORY: &str = "the node's";
 /// The message of a container that ended with its node.
 pub const NODE_RESTARTED: &str = "The container could not be located after the node restarted";
+/// The message of a container with data that was still running when its node's stop ended it.
+pub const SAVE_CUT_SHORT: &str =
+    "The container was killed while its node stopped, so it may not have saved its data";
 /// The message of a container that its node stopped in order to give it a new image or size.
 pub const STOPPED_FOR_CHANGE: &str = "The node stopped the container, because its spec changed";
 /// Begins the message of a container that its node stopped because a probe or hook failed. The name

@@ -31,6 +31,8 @@ pub const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The reason of the condition `Ready` during an orderly stop. The node's next start overwrites it.
 pub const NODE_STOPPING: &str = "NodeStopping";
+/// The reason of the condition `Ready` from the moment that a machine is about to sleep.
+pub const NODE_SLEEPING: &str = "NodeSleeping";
 /// The condition of a stopping node that says whether the pods that can move have done so.
 pub const PODS_MOVED: &str = "PodsMoved";
 

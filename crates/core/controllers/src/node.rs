@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
 use coracle_api::resources::NODES;
 use coracle_api::typed::{FromJson, List, Node, READY};
-use coracle_api::well_known::{CONTROL_PLANE_ROLE, NODE_STOPPING, WORKER_ROLE};
+use coracle_api::well_known::{CONTROL_PLANE_ROLE, NODE_SLEEPING, NODE_STOPPING, WORKER_ROLE};
 use coracle_api::workload::pod::is_declared;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -23,6 +23,8 @@ pub(crate) struct NodeHealth {
     pub(crate) evicts: bool,
     /// Whether the node has begun an orderly stop.
     pub(crate) is_stopping: bool,
+    /// See [`Node::is_sleeping`].
+    pub(crate) is_sleeping: bool,
     /// See [`Node::is_suspect`].
     pub(crate) is_suspect: bool,
     /// Whether the node declares [`FEATURE_FAST_FAILOVER`].
@@ -57,6 +59,7 @@ impl From<Parts> for NodeHealth {
         Self {
             ready: ready.status().to_owned(),
             is_stopping: ready.reason() == NODE_STOPPING,
+            is_sleeping: ready.reason() == NODE_SLEEPING,
             evicts: node.spec().taints().any(|it| it.effect == "NoExecute"),
             is_suspect: node.is_suspect(),
             has_fast_failover: is_declared(&parts, FEATURE_FAST_FAILOVER),

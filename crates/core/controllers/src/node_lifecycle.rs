@@ -229,6 +229,14 @@ impl Controller for NodeLifecycleController {
         // Suspicion only applies to a ready node. Any other node is already tainted because of its
         // `Ready` condition.
         let suspect_in = suspect_in.filter(|_| ready == "True");
+        // A node that has announced its sleep need not fall silent first.
+        let suspect_in = suspect_in.map(|left| {
+            if node.is_sleeping() {
+                Duration::ZERO
+            } else {
+                left
+            }
+        });
         let is_suspect = suspect_in == Some(Duration::ZERO);
         let mut changes = json!({});
         if let Some(taints) = taints(context, node, is_suspect, evict) {

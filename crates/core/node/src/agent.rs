@@ -371,6 +371,7 @@ impl NodeAgent {
             Input::CheckpointSaved(result) => self.checkpoint_saved(now, &result, out),
             Input::Response(id, response) => self.handle_response(now, id, &response, out),
             Input::AnnounceStop => self.node.announce_stop(),
+            Input::Sleeping(is_sleeping) => self.node.set_sleeping(is_sleeping),
             Input::Shutdown(scope) => self.pods.shutdown.request(scope),
             Input::HoldServices(services) => self.pods.shutdown.hold(services, now.mono),
             Input::Tick => {}

@@ -58,6 +58,18 @@ pub struct ContainerCheckpoint {
     /// Whether a shutdown of the node has told the latest instance to stop.
     #[serde(default)]
     pub is_interrupted: bool,
+    /// Set if that instance had data to save, and was not seen to finish.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub save: Option<Save>,
+}
+
+/// What is known about a save that a shutdown of the node has asked a container for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Save {
+    /// The container was still running, or had to be killed.
+    Unfinished,
+    /// The container has exited, but its runtime was not there to say how.
+    Unobserved,
 }
 
 impl ContainerCheckpoint {
@@ -77,6 +89,7 @@ impl ContainerCheckpoint {
             started: false,
             ready: false,
             is_interrupted: false,
+            save: None,
         }
     }
 

@@ -55,8 +55,8 @@ pub enum Input {
     /// A call is waiting for this pod. If the pod is queued to start after a restart of the node,
     /// it skips the queue.
     PodCalled(Uid),
-    /// The driver is about to pause this pod for a backup. Until [`Input::Resumed`], the agent does
-    /// not probe, start or stop its containers, and its grace period does not run.
+    /// The driver is about to pause this pod, for a backup or a sleep. Until [`Input::Resumed`], the
+    /// agent does not probe, start or stop its containers, and its grace period does not run.
     Paused(Uid),
     /// The pause that [`Input::Paused`] announced is over.
     Resumed(Uid),
@@ -74,6 +74,9 @@ pub enum Input {
     /// The node is about to stop, while other nodes keep running. The agent reports this in the
     /// Node's status, so that the cluster moves the node's pods.
     AnnounceStop,
+    /// Whether the machine sleeps, or is about to. The agent reports this in the Node's status, so
+    /// that the node is suspect before it falls silent.
+    Sleeping(bool),
     /// The node is about to stop. The agent terminates the pods of this scope, and admits no more
     /// pods. Keep stepping it, and keep the volumes and the network available, until
     /// [`crate::NodeAgent::has_stopped_pods`]. Send a scope with data before [`ShutdownScope::All`].

@@ -32,7 +32,7 @@ mod volume;
 pub use agent::NodeAgent;
 pub use agent::shutdown::{ShutdownProgress, ShutdownScope};
 pub use checkpoint::{
-    Checkpoint, CheckpointError, ContainerCheckpoint, ObjectCheckpoint, PodCheckpoint,
+    Checkpoint, CheckpointError, ContainerCheckpoint, ObjectCheckpoint, PodCheckpoint, Save,
 };
 pub use config::{Capacity, NodeConfig, RuntimeInfo};
 pub use eviction::pressure::{

@@ -17,7 +17,7 @@ use coracle_api::storage::{FEATURE_FUSE_VOLUMES, FEATURE_REPLICATED_VOLUMES};
 use coracle_api::typed::{Condition, Node, READY};
 use coracle_api::well_known::{
     ARCH_LABEL, CONTAINER_RUNTIME_UNHEALTHY, FUSE_CONDITION, HOST_OS_LABEL, HOSTNAME_LABEL,
-    MEMORY_LIMITS_CONDITION, NODE_STOPPING, OS_LABEL,
+    MEMORY_LIMITS_CONDITION, NODE_SLEEPING, NODE_STOPPING, OS_LABEL,
 };
 use coracle_api::workload::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::{
@@ -134,11 +134,11 @@ pub(crate) struct NodeReport {
     /// The revision of the last watch event.
     watched: Revision,
     returning: Option<Returning>,
-    /// Whether the node has begun an orderly stop.
-    is_stopping: bool,
-    /// Whether the Node in the API is marked as stopping. The mark may be left over from before
+    /// The absence that the node announces.
+    absence: Option<Absence>,
+    /// The absence that the Node in the API is marked with. The mark may be left over from before
     /// this agent started.
-    is_observed_stopping: bool,
+    observed_absence: Option<Absence>,
     /// The health of each external runtime: its version, or why it is unavailable.
     runtimes: BTreeMap<RuntimeKind, Result<String, RuntimeError>>,
     /// Whether containers can mount replicated volumes, if the runtime has said so.
@@ -207,8 +207,8 @@ impl Default for NodeReport {
             revision: Revision::default(),
             watched: Revision::default(),
             returning: None,
-            is_stopping: false,
-            is_observed_stopping: false,
+            absence: None,
+            observed_absence: None,
             runtimes: BTreeMap::new(),
             advertised: BTreeMap::new(),
             unstated: Value::Null,
@@ -364,7 +364,18 @@ impl NodeReport {
 
     /// Reports that the node has begun an orderly stop.
     pub(crate) fn announce_stop(&mut self) {
-        self.is_stopping = true;
+        self.announce(Some(Absence::Stop));
+    }
+
+    /// Reports whether the machine sleeps, unless the node is stopping.
+    pub(crate) fn set_sleeping(&mut self, is_sleeping: bool) {
+        if self.absence != Some(Absence::Stop) {
+            self.announce(is_sleeping.then_some(Absence::Sleep));
+        }
+    }
+
+    fn announce(&mut self, absence: Option<Absence>) {
+        self.absence = absence;
         self.report_again();
         self.retry_now();
     }
@@ -599,7 +610,7 @@ impl NodeReport {
             let own = status(config, true, self, context.now.wall);
             self.unstated = followed::unstated(&own, &node["status"]);
         }
-        self.is_observed_stopping = Node(node).is_stopping();
+        self.observed_absence = Absence::of(Node(node));
         let status = Node(node).status();
         let observed = |one: Condition<'_>| {
             Some((
@@ -620,7 +631,7 @@ impl NodeReport {
         };
         let ready = self.acknowledged == Some(true);
         let same = is(READY, if ready { "True" } else { "False" })
-            && self.is_observed_stopping == (ready && self.is_stopping);
+            && self.observed_absence == self.absence.filter(|_| ready);
         let unhealthy = |unhealthy| {
             is(
                 CONTAINER_RUNTIME_UNHEALTHY,
@@ -783,6 +794,20 @@ fn runtime_health(
     })
 }
 
+/// Why a ready node is about to fall silent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Absence {
+    Stop,
+    Sleep,
+}
+
+impl Absence {
+    fn of(node: Node<'_>) -> Option<Self> {
+        let stop = node.is_stopping().then_some(Self::Stop);
+        stop.or(node.is_sleeping().then_some(Self::Sleep))
+    }
+}
+
 /// Returns the labels that a node registers with.
 pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
@@ -878,10 +903,10 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
         let kind = CONTAINER_RUNTIME_UNHEALTHY;
         conditions.push(condition(kind, "True", "Disabled", "containers are off"));
     }
-    let (reason, message) = if report.is_stopping {
-        (NODE_STOPPING, "node is shutting down")
-    } else {
-        ("KubeletReady", "kubelet is posting ready status")
+    let (reason, message) = match report.absence {
+        Some(Absence::Stop) => (NODE_STOPPING, "node is shutting down"),
+        Some(Absence::Sleep) => (NODE_SLEEPING, "node is going to sleep"),
+        None => ("KubeletReady", "kubelet is posting ready status"),
     };
     conditions.extend(report.fuse.as_ref().map(|result| match result {
         Ok(()) => condition(
@@ -906,7 +931,7 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
         conditions.push(condition(READY, "False", "KubeletNotReady", message));
     } else if !report.is_observed(READY, "True") {
         conditions.push(condition(READY, "True", reason, message));
-    } else if report.is_observed_stopping != report.is_stopping {
+    } else if report.observed_absence != report.absence {
         // Leave out the status. Repeating `True` could overwrite an `Unknown` that the watch has
         // not delivered yet.
         conditions.push(json!({"type": READY, "reason": reason, "message": message}));

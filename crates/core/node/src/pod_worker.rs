@@ -847,8 +847,10 @@ impl PodWorker {
     /// Handles the exit of a container.
     pub(crate) fn exited(&mut self, id: &ContainerId, exit: Exit, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
+        self.end_save(id, &exit, context);
         if let Some(container) = self.container(&id.container) {
-            let was_killed = container.is_being_killed();
+            // The report of a successful exit may come late, as from an Engine that is stopping.
+            let was_killed = container.is_being_killed() && exit.code != 0;
             container.exited(&pod, id, exit, context);
             self.was_killed |= was_killed;
         }

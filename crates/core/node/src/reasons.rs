@@ -47,6 +47,7 @@ pub(crate) const KILLING: &str = "Killing";
 pub(crate) const LOOPBACK_ONLY: &str = "LoopbackOnly";
 /// Specific to Coracle: a guest has imports that the node does not provide.
 pub(crate) const MISSING_IMPORTS: &str = "MissingImports";
+pub(crate) const OOM_KILLING: &str = "OOMKilling";
 pub(crate) const POD_COMPLETED: &str = "PodCompleted";
 pub(crate) const POD_FAILED: &str = "PodFailed";
 pub(crate) const POD_INITIALIZING: &str = "PodInitializing";

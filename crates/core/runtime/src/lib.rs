@@ -431,6 +431,9 @@ pub enum RuntimeEvent {
         /// A message for an Event, which names the cause.
         message: String,
     },
+    /// The kernel has killed one of a container's processes for lack of memory. The container keeps
+    /// running, unless that was its first process.
+    OutOfMemory { id: ContainerId },
     /// The runtime runs code of its own in place of one of an application's programs.
     ProgramReplaced {
         id: ContainerId,
@@ -649,6 +652,11 @@ pub trait Runtime: fmt::Debug + Send + Sync {
     fn pause(&self, pod: &Uid) -> Pausing {
         let error = RuntimeError::new(format!("the runtime of pod {pod} pauses no pods"));
         Box::pin(std::future::ready(Err(error)))
+    }
+
+    /// Returns the pods whose processes reach a volume through a FUSE mount of this process.
+    fn pods_with_fuse(&self) -> Vec<Uid> {
+        Vec::new()
     }
 
     /// Stops and removes everything that would outlive the node. No commands are sent afterward.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Uid;
@@ -58,6 +59,10 @@ pub struct Sandbox {
     pub sysctls: BTreeMap<String, String>,
     /// `securityContext.fsGroup`: the group that owns the pod's volumes.
     pub fs_group: Option<u32>,
+    /// How long the containers have to exit if the runtime stops them without the agent, as Docker
+    /// Engine does when it stops. `None` is the runtime's default.
+    #[serde(default)]
+    pub stop_timeout: Option<Duration>,
 }
 
 impl Sandbox {
@@ -79,6 +84,7 @@ impl Sandbox {
             host_ports: Vec::new(),
             sysctls: BTreeMap::new(),
             fs_group: None,
+            stop_timeout: None,
         }
     }
 }

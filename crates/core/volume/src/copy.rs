@@ -287,6 +287,11 @@ impl VolumeCopy {
             Input::Pin(wait) => self.wait_for(wait, Goal::Pin),
             Input::Unpin(wait) => self.checkpoints.unpin(wait),
             Input::AnnounceStop => self.stops_soon = true,
+            Input::PassLeadership => {
+                self.wake_if_quiescent();
+                self.raft(raft::Input::HandOver);
+            }
+            Input::StopWaitingIfCutOff => self.stop_waiting_if_cut_off(),
             Input::Stop => {
                 self.is_stopping = true;
                 self.flush_and_end_session();
@@ -373,9 +378,12 @@ impl VolumeCopy {
     pub fn has_handed_over(&self, published: Option<CopyState>) -> bool {
         // A lost copy goes on reporting that it is lost.
         let is_published = self.is_stopping && published == Some(self.report().state);
-        let has_successor = self.member.membership().voters.len() > 1;
-        let must_resign = has_successor && self.member.is_leader();
-        is_published && !must_resign
+        is_published && !self.can_pass_leadership()
+    }
+
+    /// Returns whether this copy leads a group that has another voter.
+    pub fn can_pass_leadership(&self) -> bool {
+        self.member.is_leader() && self.member.membership().voters.len() > 1
     }
 
     fn kind(&self) -> MemberKind {

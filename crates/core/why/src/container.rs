@@ -217,7 +217,8 @@ impl ContainerCheck<'_> {
     /// Returns whether the container ended with its node, which is about to start it again.
     fn is_returning(&self) -> bool {
         let policy = self.spec.restart_policy();
-        self.status.state().terminated().message() == phrases::NODE_RESTARTED
+        let message = self.status.state().terminated().message();
+        [phrases::NODE_RESTARTED, phrases::SAVE_CUT_SHORT].contains(&message)
             && policy.unwrap_or(self.pod.spec().restart_policy()) != "Never"
             && !self.pod.is_terminal()
     }
@@ -323,7 +324,7 @@ impl ContainerCheck<'_> {
             // which would take the word "denied" for a registry's refusal.
             (
                 "cannot be pulled as WebAssembly, and the node may not use Docker Engine",
-                "For a container, restart the member as a user of the group docker. Otherwise, check the image's name.",
+                "For a container, add the member's user to the group docker and restart the member; a user's own service gets the group only after a reboot. Otherwise, check the image's name.",
             )
         } else if mentions(&["denied", "unauthorized"]) {
             (

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use coracle_api::events::incident;
-use coracle_api::resources::PODS;
+use coracle_api::resources::{EVENTS, PODS};
 use coracle_api::typed::{AnyObject, Event, Pod, Service};
 use coracle_api::{LabelSelector, Object, Uid, storage};
 use coracle_base::{Collect as _, OrderBy as _};
@@ -19,6 +19,8 @@ use crate::{AuthorizedView, Log, TimelineEntry};
 
 /// The maximum number of incidents in an explanation. It is as many as one workload keeps.
 const SHOWN_MAX: usize = 20;
+/// The maximum number of pods whose saves an overview reports as cut short.
+const SAVES_SHOWN_MAX: usize = 10;
 
 /// A crash, an eviction or a failover of one pod, which may have occurred several times.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -36,7 +38,7 @@ pub struct Incident {
     pub pod: String,
     /// The name of the pod's node.
     pub node: String,
-    /// `PodCrashed`, `PodEvicted`, `PodFailedOver` or `NodeRestarted`.
+    /// `PodCrashed`, `PodEvicted`, `PodFailedOver`, `NodeRestarted` or `SaveCutShort`.
     pub reason: String,
     /// What happened and why, in one sentence.
     pub cause: String,
@@ -167,6 +169,31 @@ impl Recorded {
             lines: Vec::new(),
         })
     }
+}
+
+/// Returns a sentence for each pod that was lately killed while it saved, the latest first.
+pub(crate) fn saves_cut_short(view: &AuthorizedView<'_>, namespace: &str) -> Vec<String> {
+    let all = view.list(EVENTS, namespace).unwrap_or_default().into_iter();
+    let mut events: Vec<Value> = all
+        .filter(|event| event.attribute("reason") == incident::SAVE_CUT_SHORT)
+        .map(|event| to_json(event))
+        .collect();
+    events.order_by_key(|event| Reverse(Event(event).last_timestamp()));
+    let mut seen = BTreeSet::new();
+    let sentences = events.iter().map(Event).filter_map(|event| {
+        let time = event.last_timestamp()?;
+        // An incident is about the pod's workload, and the node's own Event about the pod.
+        let pod = event.related().present().unwrap_or(event.involved_object());
+        let pod = format!("{}/{}", pod.namespace(), pod.name());
+        let is_news = view.now < time + incident::LIFETIME && seen.insert(pod.clone());
+        is_news.then(|| {
+            line(&format!(
+                "Pod {pod} was killed while its node stopped, and may not have saved its data. \
+                 Check that it exits on SIGTERM within its terminationGracePeriodSeconds."
+            ))
+        })
+    });
+    sentences.take(SAVES_SHOWN_MAX).collect()
 }
 
 fn annotation<'a>(event: Event<'a>, key: &str) -> &'a str {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use coracle_api::resources::{
-    INGRESSES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES,
+    EVENTS, INGRESSES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICES,
 };
 use coracle_api::typed::{AnyObject, Service};
 use coracle_api::{Fields, Object, ObjectKey};
@@ -27,7 +27,7 @@ use crate::verdicts::{ABOVE_PODS, EXAMINED_MAX, Examined, unhealthy};
 use crate::view::to_json;
 use crate::{
     AuthorizedView, Log, Members, Verdict, WorkloadFailover, WorkloadRisk, claim, copies,
-    failovers, pod, survival,
+    failovers, incidents, pod, survival,
 };
 
 /// The maximum number of unhealthy nodes, of unhealthy pods and of other objects that an overview explains.
@@ -71,7 +71,8 @@ pub struct Overview {
     pub failing: Vec<UnhealthyObject>,
     /// One sentence for each way in which claims depend on a single node, the worst first, if the
     /// cluster has several members. A last one names the claims that no scheduled backup covers. It
-    /// is empty for a caller who may not read members and volumes.
+    /// has none of these for a caller who may not read members and volumes. Before them come the
+    /// pods that were lately killed while they saved their data.
     #[serde(default, rename = "claimRisks")]
     pub claim_risks: Vec<String>,
     /// The workloads that would be left without a working pod by the loss of one more node. It is
@@ -377,6 +378,10 @@ fn sections(view: &AuthorizedView<'_>, namespace: &str, observed: Observations) 
     // the problems.
     if members.is_some() && observed.backups.is_none() {
         claim_risks.extend(copies::without_backup(view, namespace));
+    }
+    // A caller who may not read Events is not told that this part is missing.
+    if view.may_list(EVENTS, namespace) {
+        claim_risks.splice(..0, incidents::saves_cut_short(view, namespace));
     }
     Overview {
         needs_attention: false,

@@ -120,6 +120,7 @@ pub struct ClusterConfig {
     pub substitute: Option<crate::envtest::Substitute>,
     pub allows_faults: bool,
     pub exports_traces: bool,
+    pub prepares_for_sleep: bool,
     #[cfg(feature = "docker")]
     pub docker: Option<PathBuf>,
     #[cfg(feature = "docker")]

@@ -33,14 +33,22 @@
 //! [`MemberSet::kill`] goes straight to the third step. So does a member that has failed or was
 //! removed, whose `Supervisor` cancels its tasks.
 //!
+//! # A sleep
+//!
+//! `logind.rs` hears of it, the engine's `MemberSleep` says what to do, and `sleep.rs` does it.
+//!
 //! # A restart
 //!
 //! [`MemberSet::start`] waits until the previous instance has released its port and its log, and
 //! then takes the steps of a start. It needs nothing from the stop, so it also follows a crash.
 //! A member that has a process to itself usually restarts with that process instead.
 
+#[cfg(all(feature = "daemon", target_os = "linux"))]
+mod logind;
 mod peers;
 pub(crate) mod requests;
+#[cfg(all(feature = "daemon", target_os = "linux"))]
+mod sleep;
 pub(crate) mod steps;
 
 use std::collections::BTreeMap;
@@ -199,6 +207,11 @@ impl MemberSet {
                 start::node::start(&self.process, &mut member).await?;
                 if let Some(own) = data_plane::start(&self.process, &mut member).await? {
                     *self.dns_address.lock() = Some(own);
+                }
+                #[cfg(all(feature = "daemon", target_os = "linux"))]
+                if self.process.settings.prepares_for_sleep && !self.process.clock.is_virtual() {
+                    let following = sleep::run(Arc::clone(&member.api), self.process.is_single());
+                    member.spawn("the preparation for a sleep", following);
                 }
             }
             Ok(())

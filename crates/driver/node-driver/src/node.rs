@@ -109,6 +109,8 @@ struct NodeRuntime {
     stopping: CancellationToken,
     /// Held during a pause. An Engine does not count the pauses of a container.
     pause_turn: Arc<tokio::sync::Mutex<()>>,
+    /// How many pauses for a sleep are waiting for their turn.
+    waiting_sleeps: Arc<watch::Sender<usize>>,
 }
 
 impl Nodes {
@@ -156,6 +158,14 @@ impl Nodes {
         loops
             .get(node)
             .is_some_and(|queue| queue.send(message).is_ok())
+    }
+
+    /// Makes a node report whether its machine sleeps.
+    pub fn set_sleeping(&self, node: &str, is_sleeping: bool) {
+        if let Some(queue) = self.loops.read().get(node) {
+            // Sending fails only if the node has stopped.
+            let _ = queue.send(NodeMessage::agent(node, Input::Sleeping(is_sleeping)));
+        }
     }
 
     /// Terminates some of a node's pods, and waits for them to exit. Call it before the node's
@@ -524,6 +534,7 @@ impl NodeLoop {
             shutdown: self.effects.api.replica().shutdown.clone(),
             stopping: self.effects.api.replica().shutdown.child_token(),
             pause_turn: Arc::default(),
+            waiting_sleeps: Arc::default(),
         };
         nodes.add(&name, reachable, queue);
         self.effects.real.insert(

@@ -17,6 +17,7 @@ use coracle_member_handle::replica::Replica;
 use coracle_network::Range;
 use coracle_network::exposure::{Exposure, LocalNetwork};
 use coracle_network::services::OpenPorts;
+use coracle_os::watch;
 use futures_util::future::BoxFuture;
 use if_addrs::{IfAddr, Interface};
 use parking_lot::Mutex;
@@ -64,6 +65,8 @@ pub struct Lan {
     is_name_blocked: AtomicBool,
     /// Canceled when an orderly stop begins.
     leaving: CancellationToken,
+    /// Whether the machine sleeps, or is about to.
+    is_asleep: watch::Sender<bool>,
 }
 
 impl Lan {
@@ -91,6 +94,7 @@ impl Lan {
             obstacle: Mutex::default(),
             is_name_blocked: AtomicBool::new(false),
             leaving: CancellationToken::new(),
+            is_asleep: watch::Sender::new(false),
         };
         lan.close_unknown_networks();
         Arc::new(lan)

@@ -358,6 +358,13 @@ impl RunningCopy {
         self.members().into_iter().any(|member| links.is_up(member))
     }
 
+    /// See [`VolumeCopy::can_pass_leadership`].
+    pub(crate) fn can_pass_leadership(&self) -> bool {
+        let state = self.state.lock();
+        let machine = state.machine.as_ref();
+        machine.is_some_and(VolumeCopy::can_pass_leadership)
+    }
+
     /// See [`VolumeCopy::has_handed_over`]. Nobody waits for a copy that has ended.
     pub(crate) fn has_handed_over(&self) -> bool {
         let state = self.state.lock();

@@ -6,7 +6,7 @@ pub(crate) mod listeners;
 pub(crate) mod logs;
 pub(crate) mod options;
 pub(crate) mod pause;
-mod process;
+pub(crate) mod process;
 pub(crate) mod resize;
 pub(crate) mod session;
 pub(crate) mod stats;

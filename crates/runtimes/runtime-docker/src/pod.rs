@@ -21,7 +21,7 @@ use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::container::{create, listeners, logs, options, resize};
+use crate::container::{create, listeners, logs, options, process, resize};
 use crate::engine::{containers, is_conflict, is_missing, pause};
 use crate::error::{DockerError, VolumeError, describe};
 use crate::machine::blocking;
@@ -279,7 +279,7 @@ impl PodWorker {
                         return Ok(id);
                     }
                     // Any surviving containers are still in the old sandbox's namespaces.
-                    watch::kill_containers(&self.shared, docker, &self.uid);
+                    watch::kill_containers(&self.shared, &self.uid);
                     self.shared.ensure_network(docker).await?;
                     if docker
                         .start_container(&id, None::<StartContainerOptions>)
@@ -289,7 +289,7 @@ impl PodWorker {
                         return Ok(id);
                     }
                 }
-                watch::kill_containers(&self.shared, docker, &self.uid);
+                watch::kill_containers(&self.shared, &self.uid);
                 containers::remove(docker, &id).await;
             }
             Err(error) if is_missing(&error) => {}
@@ -769,6 +769,7 @@ impl PodWorker {
         }
         logs::follow(&self.shared, id.clone());
         started(Ok(()));
+        process::locate(&docker, tracked.clone());
         listeners::watch_start(&self.shared, &docker, id.clone(), tracked);
         // An exit that arrived during the start is reported now, after `ContainerStarted`.
         if let Some(State::ExitedEarly(code)) = self.shared.set_state(&id, State::Running) {
@@ -785,6 +786,7 @@ impl PodWorker {
         if let State::Exited(exit) = tracked.state {
             return self.shared.emit(RuntimeEvent::ContainerExited { id, exit });
         }
+        process::watch_exit(&self.shared, id.clone());
         let docker = self.shared.engine.connected().await;
         let signal = match signal {
             Some(signal) => signal.to_owned(),

@@ -697,6 +697,10 @@ impl Runtime for DockerRuntime {
         Box::pin(async move { session::open(&shared, spec).await })
     }
 
+    fn pods_with_fuse(&self) -> Vec<Uid> {
+        self.shared.pods_with_replicated_volumes()
+    }
+
     fn pause(&self, pod: &Uid) -> Pausing {
         let (task, pausing) = pause::begin(Arc::clone(&self.shared), pod.clone());
         self.spawn(task);

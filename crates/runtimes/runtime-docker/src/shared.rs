@@ -48,6 +48,8 @@ pub(crate) struct Tracked {
     pub(crate) stop_signal: String,
     /// The container's first process, once the Engine has named it.
     pub(crate) pid: Arc<OnceLock<i64>>,
+    /// Whether that process has been seen in this machine's `/proc`.
+    pub(crate) is_visible: Arc<AtomicBool>,
     /// Whether the container has a terminal.
     pub(crate) tty: bool,
     /// The size at which Docker rotates its log. `None` for an adopted container.
@@ -72,6 +74,7 @@ impl Tracked {
             state,
             stop_signal,
             pid: Arc::default(),
+            is_visible: Arc::default(),
             tty: false,
             log_file_bytes: None,
             awaited_ports: Vec::new(),
@@ -411,6 +414,15 @@ impl Shared {
     /// Returns a pod's volumes by name.
     pub(crate) fn volumes(&self, pod: &Uid) -> BTreeMap<String, Backing> {
         self.volumes.lock().get(pod).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn pods_with_replicated_volumes(&self) -> Vec<Uid> {
+        let is_replicated = |backing: &Backing| matches!(backing, Backing::Replicated(_));
+        let volumes = self.volumes.lock();
+        let pods = volumes.iter();
+        pods.filter(|(_, volumes)| volumes.values().any(is_replicated))
+            .map(|(pod, _)| pod.clone())
+            .collect()
     }
 
     /// Records a pod's new or replaced volume.

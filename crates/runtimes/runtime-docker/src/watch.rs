@@ -29,6 +29,8 @@ pub(crate) mod check;
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
 /// How long to wait for a late OOM event after a container with a memory limit was killed.
 const OOM_EVENT_WAIT: Duration = Duration::from_millis(500);
+/// The action of Docker's event about a process that the kernel has killed for lack of memory.
+const OOM: &str = "oom";
 /// The message for a container that another client of the Engine removed.
 const REMOVED: &str = "the container was removed from Docker by somebody else";
 
@@ -122,7 +124,8 @@ async fn read_info(shared: Arc<Shared>, docker: Docker) {
 async fn follow(shared: &Arc<Shared>, docker: &Docker) {
     let mut filters = labels::filter(&shared.options, None);
     filters.insert("type".into(), vec!["container".into()]);
-    filters.insert("event".into(), vec!["die".into(), "destroy".into()]);
+    let actions = ["die", "destroy", OOM].map(String::from);
+    filters.insert("event".into(), actions.into());
     // Request events from before the listing, so that none falls between the two. Duplicates are
     // ignored.
     let since = SystemTime::now()
@@ -222,8 +225,14 @@ fn handle_event(shared: &Arc<Shared>, docker: &Docker, event: EventMessage) {
     if !labels::are_ours(&shared.options, &attributes) {
         return;
     }
+    if event.action.as_deref() == Some(OOM) {
+        if let Some(id) = labels::container(&attributes) {
+            shared.emit(RuntimeEvent::OutOfMemory { id });
+        }
+        return;
+    }
     let Some(id) = labels::container(&attributes) else {
-        return sandbox_exited(shared, docker, &docker_id, &attributes);
+        return sandbox_exited(shared, &docker_id, &attributes);
     };
     let code = attributes
         .get("exitCode")
@@ -236,31 +245,31 @@ fn handle_event(shared: &Arc<Shared>, docker: &Docker, event: EventMessage) {
 
 /// Handles the exit of a sandbox. The pod has no network without it, so its containers are killed
 /// and then restarted according to their policy.
-fn sandbox_exited(
-    shared: &Arc<Shared>,
-    docker: &Docker,
-    docker_id: &str,
-    attributes: &HashMap<String, String>,
-) {
+fn sandbox_exited(shared: &Arc<Shared>, docker_id: &str, attributes: &HashMap<String, String>) {
     let Some(pod) = labels::pod(attributes) else {
         return;
     };
     if shared.sandbox(&pod).as_deref() == Some(docker_id) {
         shared.mark_unverified(Some(&pod));
-        kill_containers(shared, docker, &pod);
+        kill_containers(shared, &pod);
     }
 }
 
-/// Kills the containers of a pod that has lost its network.
-pub(crate) fn kill_containers(shared: &Shared, docker: &Docker, pod: &Uid) {
+/// Kills the containers of a pod that has lost its network, unless the Engine is stopping. That ends
+/// the sandboxes first, while the containers may still be saving.
+pub(crate) fn kill_containers(shared: &Arc<Shared>, pod: &Uid) {
     shared.host.network_lost(pod);
     for (_, tracked) in shared
         .of_pod(pod)
         .into_iter()
         .filter(|(_, tracked)| tracked.state == State::Running)
     {
-        let docker = docker.clone();
+        let shared = Arc::clone(shared);
         coracle_os::task::spawn(async move {
+            // A stopping Engine accepts no new connection, but may still serve an open one.
+            let Ok((docker, _)) = shared.engine.try_connect().await else {
+                return;
+            };
             let options = KillContainerOptions {
                 signal: "KILL".into(),
             };
@@ -318,7 +327,7 @@ pub(crate) fn termination_message(shared: &Shared, id: &ContainerId) -> Option<S
 async fn has_oom_event(docker: &Docker, id: &str) -> bool {
     let filters = HashMap::from([
         ("container".into(), vec![id.into()]),
-        ("event".into(), vec!["oom".into()]),
+        ("event".into(), vec![OOM.into()]),
     ]);
     // With `since`, the Engine first replays the past events that it still has.
     let options = EventsOptions {

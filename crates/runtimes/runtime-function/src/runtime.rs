@@ -693,6 +693,11 @@ impl Runtime for FunctionRuntime {
         }
     }
 
+    fn pods_with_fuse(&self) -> Vec<Uid> {
+        let other = self.other.as_ref();
+        other.map_or_default(|other| other.pods_with_fuse())
+    }
+
     fn pause(&self, pod: &Uid) -> Pausing {
         if let Some(other) = self.other_of(pod) {
             return other.pause(pod);

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 
 use crate::command_line::develop::until_contains;
+use crate::harness::logind::{BUS_VARIABLE, bus_in};
 use crate::harness::{Advice, CommandOutput, Hosts, User, eventually, finish};
 use crate::tests;
 
@@ -43,6 +44,7 @@ impl Machine {
         command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
         command.env("HOME", self.user.directory());
         command.env("DOCKER_HOST", "unix:///absent");
+        command.env(BUS_VARIABLE, bus_in(self.user.directory()));
         command
     }
 

@@ -10,6 +10,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use super::address::Address;
 use super::eventually;
 use super::hosts::Hosts;
+use super::logind::{BUS_VARIABLE, bus_in};
 use super::user::{User, program};
 
 /// How a cluster is started.
@@ -112,6 +113,7 @@ impl Cluster {
     pub fn begin(&mut self, mut command: Command, arguments: &[&str]) {
         assert!(self.process.is_none(), "the cluster is already running");
         command.args(arguments);
+        command.env(BUS_VARIABLE, bus_in(self.directory()));
         if matches!(arguments.first(), Some(&("up" | "join"))) {
             // By default, every member would use the machine's one Engine, if it has one. A test
             // that wants it must declare that, so that it behaves alike on every machine.

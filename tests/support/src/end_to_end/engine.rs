@@ -113,12 +113,19 @@ impl Engine {
     /// `KILL` leaves them running.
     #[track_caller]
     pub fn stop(&mut self, signal: &str) {
+        self.send_signal(signal);
+        self.wait_for_exit();
+    }
+
+    #[track_caller]
+    pub fn send_signal(&self, signal: &str) {
+        let pid = self.process.as_ref().expect("it runs").id().to_string();
+        finish(command("kill", &[&format!("-{signal}"), &pid])).ok();
+    }
+
+    #[track_caller]
+    pub fn wait_for_exit(&mut self) {
         let mut process = self.process.take().expect("it runs");
-        finish(command(
-            "kill",
-            &[&format!("-{signal}"), &process.id().to_string()],
-        ))
-        .ok();
         eventually("the test's own Engine has exited", || {
             match process.try_wait() {
                 Ok(Some(_)) => Ok(()),

@@ -24,6 +24,7 @@ pub fn program(home: &Path) -> Command {
     let mut command = Command::new(crate::paths::coracle_program());
     command
         .env("HOME", home)
+        .env(super::logind::BUS_VARIABLE, super::logind::bus_in(home))
         .env_remove("KUBECONFIG")
         .env_remove("XDG_CACHE_HOME")
         .env_remove("XDG_DATA_HOME");

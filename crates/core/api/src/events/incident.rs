@@ -26,6 +26,9 @@ pub const EVICTED: &str = "PodEvicted";
 pub const FAILED_OVER: &str = "PodFailedOver";
 /// The reason if a container ended with its node.
 pub const NODE_RESTARTED: &str = "NodeRestarted";
+/// The reason if a container with data was killed while its node stopped. The node also uses it for
+/// an ordinary Event, because a pod that moves away reports no further status.
+pub const SAVE_CUT_SHORT: &str = "SaveCutShort";
 
 /// Returns whether an Event is an incident.
 pub fn is_incident(event: &Object) -> bool {

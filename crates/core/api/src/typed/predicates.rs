@@ -102,7 +102,13 @@ impl<'a> Node<'a> {
         self.ready().reason() == crate::well_known::NODE_STOPPING
     }
 
-    /// Whether the node belongs to a member that has missed a few heartbeats.
+    /// Whether the node has announced its machine's sleep, and has neither timed out nor woken up.
+    pub fn is_sleeping(self) -> bool {
+        self.ready().reason() == crate::well_known::NODE_SLEEPING
+    }
+
+    /// Whether the node belongs to a member that has missed a few heartbeats, or
+    /// [sleeps](Self::is_sleeping).
     ///
     /// The node lifecycle controller then taints the node as unreachable, although it still counts
     /// as ready. The node remains suspect if it goes on to be lost. After it returns, it is suspect

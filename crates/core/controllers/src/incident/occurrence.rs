@@ -1,7 +1,9 @@
 //! Reads the crashes, evictions and failovers that a pod's status shows, and describes their
 //! causes.
 
-use coracle_api::events::incident::{CRASHED, EVICTED, FAILED_OVER, NODE_RESTARTED};
+use coracle_api::events::incident::{
+    CRASHED, EVICTED, FAILED_OVER, NODE_RESTARTED, SAVE_CUT_SHORT,
+};
 use coracle_api::phrases;
 use coracle_api::resources::NODES;
 use coracle_api::typed::{ContainerStateTerminated, ContainerStatus, Node, Pod, StringMap};
@@ -135,6 +137,11 @@ fn exit(
         _ if message == phrases::NODE_RESTARTED => {
             reason = NODE_RESTARTED;
             format!("ended with a restart of node {}", pod.spec().node_name())
+        }
+        _ if message == phrases::SAVE_CUT_SHORT => {
+            reason = SAVE_CUT_SHORT;
+            let node = pod.spec().node_name();
+            format!("was killed while node {node} stopped, so it may not have saved its data")
         }
         ("OOMKilled", _) => match memory_limit(pod, name) {
             Some(limit) if !message.starts_with(phrases::NODE_MEMORY) => {

@@ -16,8 +16,11 @@
 //!
 //! Two steps wait for other members, and have rules of their own: [`super::handover`] for the pods
 //! that move away, and [`super::dependents`] for the pods elsewhere that need this member's vote.
+//!
+//! A sleep of the machine is no stop, and has steps of its own: [`MemberSleep`].
 
 mod cluster_stop;
+mod member_sleep;
 mod member_stop;
 mod stop_order;
 
@@ -27,6 +30,10 @@ use coracle_api::workload::shutdown::STOP_TIME_MAX;
 use coracle_raft::MemberId;
 
 pub use self::cluster_stop::{ClusterStop, EXIT_WAIT, HOLD_WAIT, PeerError, Round, SILENCE_WAIT};
+pub use self::member_sleep::{
+    MemberSleep, SLEEP_HANDOVER_WAIT, SleepInput, SleepOutput, SleepStep, has_announced_sleep,
+    writes_movable_database,
+};
 pub use self::member_stop::{
     ADDRESS_WAIT, COPIES_WAIT, DEMOTION_WAIT, FLUSH_WAIT, LEADERSHIP_WAIT, MemberStop, Preparation,
     StopStep, Unsaved, ends_majority,

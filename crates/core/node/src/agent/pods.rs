@@ -622,6 +622,16 @@ impl Pods {
                     worker.warn(&id, coracle_runtime::PORTS_UNREACHABLE, message, context);
                 });
             }
+            RuntimeEvent::OutOfMemory { id } => {
+                let message = format!(
+                    "The kernel killed a process of container {} for lack of memory; raise \
+                     resources.limits.memory, or make the program use less",
+                    id.container
+                );
+                self.with(&id.pod, |worker| {
+                    worker.warn(&id, reasons::OOM_KILLING, message, context);
+                });
+            }
             RuntimeEvent::ProgramReplaced { id, message } => {
                 self.with(&id.pod, |worker| {
                     worker.inform(&id, reasons::PROGRAM_REPLACED, message, context);

@@ -12,9 +12,7 @@ use std::time::Duration;
 use coracle_api::annotations::compose::ServiceName;
 use coracle_api::storage::data::{DataVolume, PodData, Source};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, Pod};
-use coracle_api::workload::shutdown::{
-    GRACE_WITHOUT_DATA_MAX, HOLD_TIME, REMAINING_PODS_TIME_MAX, SHUTDOWN_GRACE_MAX,
-};
+use coracle_api::workload::shutdown::{HOLD_TIME, REMAINING_PODS_TIME_MAX, SHUTDOWN_GRACE_MAX};
 use coracle_api::{ObjectKey, Uid};
 use coracle_base::{Collect as _, Instant};
 
@@ -201,6 +199,9 @@ impl Shutdown {
                 pod.abandon_at = Some(now + grace + KILL_WAIT);
                 let worker = workers.get_mut(&uid).expect("it was not forgotten");
                 worker.shut_down(grace, context);
+                if pod.needs_time_to_save {
+                    worker.begin_save();
+                }
                 terminated.push(uid);
                 self.has_signaled = true;
             }
@@ -270,11 +271,7 @@ impl Leaving {
             has_data,
             // A grace period of zero means that the pod's author wants it killed at once.
             needs_time_to_save: is_writer && !view.grace().is_zero(),
-            grace: if has_data {
-                view.grace()
-            } else {
-                view.grace().min(GRACE_WITHOUT_DATA_MAX)
-            },
+            grace: view.grace_at_stop(&data),
             service: ServiceName::of(pod),
             dependencies: ServiceName::dependencies_of(pod),
             abandon_at: None,

@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
-use coracle_api::phrases::NODE_RESTARTED;
+use coracle_api::phrases::{NODE_RESTARTED, SAVE_CUT_SHORT};
 use coracle_api::typed::{ContainerState, ContainerStateRunning, ContainerStatus, PodStatus};
 use coracle_base::{Instant, Now, Timestamp};
-use coracle_runtime::{ContainerId, ExistingContainer, RuntimeKind};
+use coracle_runtime::{ContainerId, ExistingContainer, Exit, RuntimeKind};
 
 use super::{Container, ContainerCheckpoint, PodView, Step, reasons};
+use crate::checkpoint::Save;
 use crate::context::Context;
 use crate::restart::RestartPolicy;
 use crate::spec::pod_spec::non_empty;
 use crate::spec::size::Size;
 use crate::{NodeConfig, Termination};
+
+/// The exit code that Docker Engine gives a container which has ended with the machine.
+const VANISHED: i32 = 255;
 
 impl Container {
     pub(crate) fn checkpoint(&self, now: Now) -> ContainerCheckpoint {
@@ -37,6 +41,7 @@ impl Container {
             started: self.started,
             ready: self.ready,
             is_interrupted: self.interrupted.is_some() && self.interrupted == self.instance,
+            save: None,
         }
     }
 
@@ -99,11 +104,20 @@ impl Container {
                 // The container exited while no agent was watching, so replay the exit.
                 self.step = Step::Running;
                 self.running_since = saved.running_since;
-                self.exited(pod, &id.clone(), exit.clone(), context);
+                let mut exit = exit.clone();
+                if saved.save.is_some() && [Exit::KILLED, VANISHED].contains(&exit.code) {
+                    exit.reason = Some(reasons::CONTAINER_STATUS_UNKNOWN.into());
+                    exit.message = Some(SAVE_CUT_SHORT.into());
+                }
+                self.exited(pod, &id.clone(), exit, context);
             }
             (_, None) => {
                 // The runtime has no trace of the container, and no exit was recorded.
-                let end = lost(instance, saved.running_since, NODE_RESTARTED, now.wall);
+                let message = match saved.save {
+                    Some(Save::Unfinished) => SAVE_CUT_SHORT,
+                    Some(Save::Unobserved) | None => NODE_RESTARTED,
+                };
+                let end = lost(instance, saved.running_since, message, now.wall);
                 let end = Termination {
                     runtime_id: self.runtime_id.clone(),
                     ..end
@@ -244,6 +258,7 @@ pub(crate) fn from_status(
         started: status.started() == Some(true),
         ready: status.ready(),
         is_interrupted: false,
+        save: None,
     })
 }
 

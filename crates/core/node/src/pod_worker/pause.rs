@@ -1,4 +1,4 @@
-//! Pauses and resumes a pod, which the driver does for a backup.
+//! Pauses and resumes a pod, which the driver does for a backup and for a sleep.
 //!
 //! A paused pod cannot answer a probe or save its data, and must not be restarted or killed for
 //! that. So the agent does not advance the pod while it is paused, and afterwards postpones its

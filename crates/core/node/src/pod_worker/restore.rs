@@ -75,6 +75,7 @@ impl PodWorker {
                 newest.started = false;
                 newest.ready = false;
                 newest.is_interrupted = false;
+                newest.save = None;
                 newest.last_termination = newest.terminated.take().or(newest.last_termination);
             }
             container.restore(newest, found, &pod, context);

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::typed::{PodStatus, PortProtocol};
+use coracle_api::storage::data::PodData;
+use coracle_api::typed::{Pod, PodStatus, PortProtocol};
 use coracle_base::{Backoff, Collect as _, Instant};
 use coracle_runtime::{
     HostPort, Namespaces, RuntimeCommand, RuntimeError, RuntimeKind, Sandbox as SandboxSpec,
@@ -181,6 +182,8 @@ impl PodWorker {
         }
         let Some(address) = self.address else { return };
         let security = self.pod.spec().security_context();
+        let pod = Pod(self.pod.value());
+        let data = PodData::of(pod, |key| context.shared.objects.value(key));
 
         self.sandbox = Sandbox::Creating;
         let sandbox = SandboxSpec {
@@ -203,6 +206,7 @@ impl PodWorker {
             fs_group: security
                 .fs_group()
                 .and_then(|group| u32::try_from(group).ok()),
+            stop_timeout: Some(self.pod.grace_at_stop(&data)),
         };
         context.command(RuntimeCommand::CreateSandbox(sandbox));
     }

@@ -10,8 +10,14 @@
 
 use std::time::Duration;
 
+use coracle_api::events::{EventType, incident};
+use coracle_api::phrases;
+use coracle_runtime::{ContainerId, Exit};
+
 use super::{ContainerStep, PodWorker, Step};
+use crate::checkpoint::Save;
 use crate::context::Context;
+use crate::reasons;
 
 impl PodWorker {
     /// Returns whether [`Self::shut_down`] has ended a pod that runs again when the node is back.
@@ -40,5 +46,38 @@ impl PodWorker {
             self.before_shutdown = Some(Box::new(before));
         }
         self.begin_stop(grace, context);
+    }
+
+    /// Notes, after [`Self::shut_down`], that the running containers have data to save. The next
+    /// agent reports those that have not finished.
+    pub(crate) fn begin_save(&mut self) {
+        let Some(before) = &mut self.before_shutdown else {
+            return;
+        };
+        for saved in before.containers.iter_mut().filter(|it| it.is_interrupted) {
+            saved.save = Some(Save::Unfinished);
+        }
+    }
+
+    /// Records what an exit means for the container's save, if it had begun one.
+    pub(super) fn end_save(&mut self, id: &ContainerId, exit: &Exit, context: &mut Context<'_>) {
+        let Some(before) = &mut self.before_shutdown else {
+            return;
+        };
+        let mut containers = before.containers.iter_mut().zip(&self.containers);
+        let Some((saved, container)) = containers.find(|(saved, container)| {
+            let is_saving = saved.save.is_some() && container.is_alive();
+            is_saving && saved.name == id.container && saved.instance == Some(id.instance)
+        }) else {
+            return;
+        };
+        let is_unknown = exit.reason.as_deref() == Some(reasons::CONTAINER_STATUS_UNKNOWN);
+        if exit.code == Exit::KILLED && !is_unknown {
+            let message = phrases::SAVE_CUT_SHORT.into();
+            let reason = incident::SAVE_CUT_SHORT;
+            container.event(&self.pod, context, EventType::Warning, reason, message);
+        } else {
+            saved.save = is_unknown.then_some(Save::Unobserved);
+        }
     }
 }

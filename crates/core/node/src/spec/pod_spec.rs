@@ -8,9 +8,11 @@ use std::time::Duration;
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_api::cluster::migration;
 use coracle_api::resources::PODS;
+use coracle_api::storage::data::PodData;
 use coracle_api::typed::{Container, Pod, PodSpec, PodStatus, StringMap, seconds};
 use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::workload::pod::CONTAINER_LISTS;
+use coracle_api::workload::shutdown::{GRACE_WITHOUT_DATA_MAX, SHUTDOWN_GRACE_MAX};
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Revision, Uid};
 use coracle_base::Collect as _;
 use coracle_runtime::{PodMetadata, RunMode};
@@ -367,6 +369,15 @@ impl PodView {
         self.spec()
             .termination_grace_period_seconds()
             .map_or(DEFAULT_GRACE, seconds)
+    }
+
+    /// Returns how long the pod has to exit when its node stops.
+    pub(crate) fn grace_at_stop(&self, data: &PodData) -> Duration {
+        self.grace().min(if data.needs_orderly_exit() {
+            SHUTDOWN_GRACE_MAX
+        } else {
+            GRACE_WITHOUT_DATA_MAX
+        })
     }
 
     /// Returns the deletion's grace period, falling back to the spec's.

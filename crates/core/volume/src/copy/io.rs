@@ -96,6 +96,11 @@ pub enum Input {
     Unpin(WaitId),
     /// The node has begun to shut down. The copy reports that, and works as before.
     AnnounceStop,
+    /// The machine is about to sleep. The copy hands over its leadership, and works as before.
+    PassLeadership,
+    /// The machine cannot sleep while a container is blocked in a call. If the copy is cut off from
+    /// its majority, the waiting writes and syncs time out now.
+    StopWaitingIfCutOff,
     /// The node is about to shut down. The copy sends what it can, ends its session, hands over its
     /// leadership and reports that it is stopping. Sync first, and keep stepping for a moment.
     Stop,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use coracle_base::Instant;
-use coracle_raft::{self as raft, ReadId};
+use coracle_base::{Instant, majority};
+use coracle_raft::{self as raft, MemberId, ReadId};
 
 use super::{Output, SessionId, Stage, VolumeCopy, WaitId};
 use crate::placement::CopyState;
@@ -154,6 +154,19 @@ impl VolumeCopy {
         for wait in self.waits.values_mut() {
             if matches!(wait.goal, Goal::Commit { .. } | Goal::Room(_)) {
                 wait.deadline = self.now.mono + self.limits.blocking_time;
+            }
+        }
+    }
+
+    pub(super) fn stop_waiting_if_cut_off(&mut self) {
+        let voters = &self.member.membership().voters;
+        let is_reachable = |voter: &&MemberId| !self.is_link_down((**voter).into());
+        if voters.iter().filter(is_reachable).count() >= majority(voters.len()) {
+            return;
+        }
+        for wait in self.waits.values_mut() {
+            if matches!(wait.goal, Goal::Commit { .. } | Goal::Room(_)) {
+                wait.deadline = self.now.mono;
             }
         }
     }

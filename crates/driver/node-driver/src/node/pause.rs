@@ -1,4 +1,4 @@
-//! Pauses pods for a backup.
+//! Pauses pods for a backup, or for the machine's sleep.
 //!
 //! A task of its own holds each pause. So the pause ends in time even if the thread that asked for
 //! it hangs on a disk.
@@ -27,6 +27,8 @@ const PAUSE_MAX: Duration = Duration::from_mins(2);
 pub enum PauseError {
     #[error("the node is not running, or is stopping")]
     Stopping,
+    #[error("the machine is going to sleep")]
+    Sleep,
     #[error("its pods did not pause within {} s", PAUSING_MAX.as_secs())]
     Slow,
     #[error("its pods cannot be paused: {0}")]
@@ -67,17 +69,30 @@ impl Nodes {
         }
     }
 
+    fn holder(&self, node: &str, pods: Vec<Uid>) -> Option<Holder> {
+        Some(Holder {
+            node: node.into(),
+            runtime: self.runtimes.read().get(node)?.clone(),
+            queue: self.loops.read().get(node)?.clone(),
+            pods,
+        })
+    }
+
+    /// Pauses a node's pods that use a FUSE mount of this process, until `awake` is canceled or the
+    /// node stops. Returns once each of them is paused, or has failed to.
+    pub async fn pause_for_sleep(&self, node: &str, awake: CancellationToken) {
+        let pods = self.runtime(node).map_or_default(|it| it.pods_with_fuse());
+        let Some(holder) = self.holder(node, pods).filter(|it| !it.pods.is_empty()) else {
+            return;
+        };
+        let (report_paused, paused) = oneshot::channel();
+        coracle_os::task::spawn(holder.run_for_sleep(report_paused, awake));
+        let _ = paused.await;
+    }
+
     /// Pauses pods of a node of this process.
     pub(crate) async fn pause(&self, node: &str, pods: Vec<Uid>) -> Result<Pause, PauseError> {
-        let runtime = self.runtimes.read().get(node).cloned();
-        let queue = self.loops.read().get(node).cloned();
-        let (runtime, queue) = runtime.zip(queue).ok_or(PauseError::Stopping)?;
-        let holder = Holder {
-            node: node.into(),
-            runtime,
-            queue,
-            pods,
-        };
+        let holder = self.holder(node, pods).ok_or(PauseError::Stopping)?;
         let over = CancellationToken::new();
         let released = CancellationToken::new();
         let (report_paused, paused) = oneshot::channel();
@@ -130,11 +145,15 @@ impl Holder {
         let paused = paused.map_err(|_| PauseError::Slow)??;
         let _ = report_paused.send(());
 
+        let mut sleeps = self.runtime.waiting_sleeps.subscribe();
+        let sleeping = async { drop(sleeps.wait_for(|count| *count > 0).await) };
         let held = tokio::select! {
             biased;
             () = released.cancelled() => Ok(()),
             // The pods need the time of a stop to save their data.
             () = self.runtime.stopping.cancelled() => Err(PauseError::Stopping),
+            // A sleep waits only for seconds, and needs a pause of its own.
+            () = sleeping => Err(PauseError::Sleep),
             () = tokio::time::sleep(PAUSE_MAX) => Err(PauseError::TooLong),
         };
         drop(over);
@@ -142,6 +161,41 @@ impl Holder {
         tracing::debug!(pods = self.pods.len(), time = ?began.elapsed(), "paused for a backup");
         held?;
         Ok(resumed.into_iter().collect::<Result<(), RuntimeError>>()?)
+    }
+
+    /// Unlike a backup, a sleep gains from each pod that is paused, so a failure ends no other pause.
+    async fn run_for_sleep(self, report_paused: oneshot::Sender<()>, awake: CancellationToken) {
+        let NodeRuntime {
+            runtime,
+            stopping,
+            pause_turn,
+            waiting_sleeps,
+            ..
+        } = &self.runtime;
+        waiting_sleeps.send_modify(|count| *count += 1);
+        let _turn = pause_turn.lock().await;
+        waiting_sleeps.send_modify(|count| *count -= 1);
+        if stopping.is_cancelled() || awake.is_cancelled() {
+            return;
+        }
+        self.tell_agent(Input::Paused);
+        let pausing = self.pods.iter().map(|pod| async move {
+            let paused = timeout(PAUSING_MAX, runtime.pause(pod)).await;
+            let paused = paused.map_or(Err(PauseError::Slow), |paused| Ok(paused?));
+            let warn = |error: &PauseError| {
+                tracing::warn!(%pod, %error, "a pod may keep the machine from sleeping");
+            };
+            paused.inspect_err(warn).ok()
+        });
+        let paused = join_all(pausing).await;
+        let _ = report_paused.send(());
+        stopping.run_until_cancelled(awake.cancelled()).await;
+        for resumed in join_all(paused.into_iter().flatten().map(Paused::resume)).await {
+            if let Err(error) = resumed {
+                tracing::warn!(%error, "a pod was not paused for the whole sleep");
+            }
+        }
+        self.tell_agent(Input::Resumed);
     }
 
     fn tell_agent(&self, input: fn(Uid) -> Input) {

@@ -362,6 +362,10 @@ impl Runtime for Runtimes {
     }
 
     /// Asks both runtimes, because a pod may have containers and guests.
+    fn pods_with_fuse(&self) -> Vec<Uid> {
+        self.docker.pods_with_fuse()
+    }
+
     fn pause(&self, pod: &Uid) -> Pausing {
         let containers = self.docker.pause(pod);
         let wasm = Arc::clone(&self.wasm);

@@ -75,6 +75,27 @@ impl Lan {
     /// Gives up the shared address and the name before an orderly stop.
     pub async fn hand_over(&self) {
         self.leaving.cancel();
+        self.until_released().await;
+    }
+
+    /// Gives up the shared address until [`Self::wake_up`].
+    pub async fn hand_over_for_sleep(&self) {
+        self.is_asleep.send_replace(true);
+        self.until_released().await;
+    }
+
+    /// Makes the member a candidate for the shared address again.
+    pub fn wake_up(&self) {
+        self.is_asleep.send_replace(false);
+    }
+
+    async fn until_asleep_is(&self, wanted: bool) {
+        let mut is_asleep = self.is_asleep.subscribe();
+        // This cannot fail, because `self` owns the sender.
+        drop(is_asleep.wait_for(|is_asleep| *is_asleep == wanted).await);
+    }
+
+    async fn until_released(&self) {
         let mut views = self.replica.views.clone();
         let released = views.wait_for(|view| holder(view) != Some(self.network.me));
         // If this fails, the lease expires.
@@ -97,6 +118,7 @@ impl Lan {
                 () = sleep(POLL_INTERVAL) => {}
                 Ok(()) = views.wake_when(move |view| view.last_change(&SETTINGS) != seen) => {}
             }
+            self.until_asleep_is(false).await;
         }
     }
 
@@ -122,7 +144,8 @@ impl Lan {
         })
     }
 
-    /// Is a candidate for an address, until the setting or the network changes or the member stops.
+    /// Is a candidate for an address, until the setting or the network changes, the member stops or
+    /// the machine sleeps.
     async fn stand_for(&self, address: Ipv4Addr) -> Result<(), Obstacle> {
         let assignment = self.assignment_of(address)?;
         // This checks the privilege, and cleans up after a killed process.
@@ -215,7 +238,8 @@ impl Lan {
     }
 
     async fn drain_when_leaving(&self, address: Ipv4Addr) {
-        self.leaving.cancelled().await;
+        let sleeping = self.until_asleep_is(true);
+        self.leaving.run_until_cancelled(sleeping).await;
         let is_serving = *self.exposure.holding.borrow() == Holding::Serving;
         if is_serving {
             let _ = timeout(DRAIN_WAIT, self.drain(address)).await;

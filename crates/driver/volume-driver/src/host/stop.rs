@@ -1,4 +1,5 @@
-//! The steps of an orderly stop that concern a node's copies. `MemberStop` decides their order.
+//! The steps of an orderly stop, and of a sleep, that concern a node's copies. `MemberStop` and
+//! `MemberSleep` decide their order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,10 +7,13 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 
+use coracle_api::ObjectKey;
+use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_engine::membership::dependents::{Awaited, Dependent, StoppingNode, was_killed};
 use coracle_engine::membership::life_cycle::{COPIES_WAIT, DEMOTION_WAIT, FLUSH_WAIT, Unsaved};
 use coracle_engine::membership::needed_votes::needed_votes;
 use coracle_member_handle::replica::Replica;
+use coracle_volume::ReplicatedVolume;
 use coracle_volume::copy::{Input, Output};
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -108,6 +112,38 @@ impl VolumeHost {
         // This is best effort. Otherwise the others notice the silence a few seconds later.
         until(COPIES_WAIT, || {
             self.linked().iter().all(|copy| copy.has_handed_over())
+        })
+        .await;
+    }
+
+    /// Fails the calls that wait for a majority which is out of reach, until this is dropped.
+    pub async fn fail_blocked_calls(&self) -> ! {
+        loop {
+            tokio::time::sleep(VIEW_POLL).await;
+            for copy in self.all() {
+                copy.step(Input::StopWaitingIfCutOff);
+            }
+        }
+    }
+
+    /// Passes on the leadership of the volumes that this node does not write. The copies go on.
+    pub async fn pass_leadership(&self, replica: &Replica) {
+        let view = replica.local_view();
+        // A copy may not have seen the placement that takes its role away.
+        let is_writer = |volume: &str| {
+            let object = view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", volume));
+            let volume = object.and_then(|object| ReplicatedVolume::stored(object));
+            volume.is_some_and(|volume| volume.epoch_on(&self.node).is_some())
+        };
+        let mut copies = self.copies.lock().clone();
+        copies.retain(|volume, copy| !is_writer(volume) && copy.reaches_another());
+        until(COPIES_WAIT, || {
+            copies.retain(|_, copy| copy.can_pass_leadership());
+            // This is repeated, because a group that was idle knows of no active voter at first.
+            for copy in copies.values() {
+                copy.step(Input::PassLeadership);
+            }
+            copies.is_empty()
         })
         .await;
     }

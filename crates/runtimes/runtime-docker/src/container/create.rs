@@ -86,6 +86,10 @@ pub(crate) fn sandbox(
         hostname: (!spaces.host_network).then(|| sandbox.hostname.clone()),
         labels: Some(labels::of_sandbox(options, sandbox, fingerprint(sandbox))),
         exposed_ports: Some(ports().map(key).collect()),
+        // The exit of a PID namespace's first process kills the others. So if the Engine stops, such
+        // a sandbox gets a signal that it survives, and as much time as the containers.
+        stop_signal: spaces.shared_processes.then(|| "SIGCHLD".into()),
+        stop_timeout: stop_timeout(sandbox).filter(|_| spaces.shared_processes),
         networking_config: (!spaces.host_network).then(|| at_address(&network, sandbox.address)),
         host_config: Some(HostConfig {
             network_mode: Some(if spaces.host_network {
@@ -116,6 +120,11 @@ pub(crate) fn sandbox(
         }),
         ..ContainerCreateBody::default()
     }
+}
+
+/// Returns the seconds that the Engine gives a container when the Engine itself stops.
+fn stop_timeout(sandbox: &Sandbox) -> Option<i64> {
+    sandbox.stop_timeout?.as_secs().try_into().ok()
 }
 
 /// Returns the servers behind Docker's resolver at 127.0.0.11, which many nginx configurations ask.
@@ -205,6 +214,7 @@ pub(crate) fn container(
         open_stdin: Some(spec.terminal.stdin),
         stdin_once: Some(spec.terminal.stdin_once),
         stop_signal: spec.stop_signal.clone(),
+        stop_timeout: stop_timeout(sandbox),
         // Kubernetes has its own probes, so the image's health check would only waste resources.
         healthcheck: Some(bollard::models::HealthConfig {
             test: Some(vec!["NONE".into()]),

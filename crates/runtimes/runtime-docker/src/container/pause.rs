@@ -1,4 +1,4 @@
-//! Freezes a pod's containers for a backup.
+//! Freezes a pod's containers, for a backup or a sleep.
 //!
 //! The Engine keeps a container frozen until it is told otherwise, and containers outlive this
 //! process. So each pause has a [`Watchdog`], and a node that starts thaws what it adopts.

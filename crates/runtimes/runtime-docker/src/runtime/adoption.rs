@@ -12,7 +12,7 @@ use coracle_base::{Collect as _, Timestamp};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeKind};
 use futures_util::future::join_all;
 
-use crate::container::{logs, pause};
+use crate::container::{logs, pause, process};
 use crate::engine::containers;
 use crate::options::DockerOptions;
 use crate::shared::{Shared, State, Tracked, lost};
@@ -123,6 +123,9 @@ async fn adopt(
         known,
         config.stop_signal.unwrap_or_default(),
     );
+    if exit.is_none() {
+        process::locate(&docker, tracked.clone());
+    }
     shared.track(
         id.clone(),
         Tracked {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coracle_api::cluster::settings::NODE_SUSPICION;
 use coracle_api::json::items;
-use coracle_api::resources::PODS;
+use coracle_api::resources::{NODES, PODS};
 use coracle_api::workload::end::VOLUME_FAILOVER;
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Instant;
@@ -19,6 +19,7 @@ use coracle_volume::placement::{CopyState, PlacedCopy, Placement};
 use super::{Situation, node_of, uses};
 use crate::cleanup::pod_garbage_collector::{fail_and_force, force};
 use crate::mobility::{Occasion, Stay, forecast_without, patience, staying_pods};
+use crate::node::NodeHealth;
 use crate::object::{delete, warning};
 use crate::{Action, Context, Outcome};
 
@@ -34,7 +35,7 @@ pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The timers that delay a volume's failover, in case its writer comes back.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// Since when the pods' node has been suspect or lost.
+    /// Since when the silence of the pods' node has made it suspect or lost.
     troubled_since: Option<Instant>,
     /// Since when it has been lost.
     lost_since: Option<Instant>,
@@ -106,7 +107,17 @@ pub(super) fn replace_pods(
     let Some(host) = situation.host().filter(|host| is_lost(situation, host)) else {
         let node = situation.host().and_then(|host| observed.nodes.get(host));
         let is_suspect = node.is_some_and(|node| node.suspect);
-        timers.troubled_since = is_suspect.then(|| timers.troubled_since.unwrap_or(now));
+        // A node that announces its sleep is suspect before its silence has even begun.
+        let began = || {
+            let key = ObjectKey::new(NODES, "", situation.host().unwrap_or_default());
+            let health = context.view.typed::<NodeHealth>(&key);
+            if health.is_some_and(|node| node.is_sleeping) {
+                now + NODE_SUSPICION
+            } else {
+                now
+            }
+        };
+        timers.troubled_since = is_suspect.then(|| timers.troubled_since.unwrap_or_else(began));
         timers.lost_since = None;
         return Outcome::default();
     };

@@ -142,6 +142,22 @@ fn a_volume_grows_and_is_deleted_once_its_claim_and_its_pods_are_gone() {
 }
 
 #[test]
+fn the_pod_of_a_node_that_has_announced_its_sleep_gets_its_whole_patience() {
+    let mut h = with_replica(
+        r#"spec.tolerations=[{"key":"node.kubernetes.io/unreachable","operator":"Exists","effect":"NoExecute","tolerationSeconds":300}]"#,
+    );
+    h.change(
+        r#"node/a status.declaredFeatures=["CoracleReplicatedVolumes","CoracleFastFailover"] spec.taints=[{"key":"node.kubernetes.io/unreachable","effect":"NoSchedule"}] status.conditions=[{"type":"Ready","status":"True","reason":"NodeSleeping"}]"#,
+    );
+    h.advance(secs(5));
+    lose_a(&mut h);
+    h.advance(secs(24));
+    assert!(has_pod(&h));
+    h.advance(secs(1));
+    assert!(!has_pod(&h));
+}
+
+#[test]
 fn a_steady_volume_causes_no_writes() {
     let mut h = with_replica("");
     h.advance(secs(600));

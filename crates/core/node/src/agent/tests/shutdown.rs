@@ -1,6 +1,7 @@
 //! The stop of a node, and a pod that follows another on the same data.
 
 use coracle_api::annotations::compose::{DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL, ServiceName};
+use coracle_api::phrases::{NODE_RESTARTED, SAVE_CUT_SHORT};
 use coracle_api::typed::Pod;
 use coracle_api::workload::shutdown::{GRACE_WITHOUT_DATA_MAX, HOLD_TIME, SHUTDOWN_GRACE_MAX};
 use expect_test::expect;
@@ -112,6 +113,22 @@ fn a_killed_pod_is_reported_only_if_it_had_data_and_wanted_time() {
     h.advance(GRACE_WITHOUT_DATA_MAX + secs(1));
     assert_eq!(h.running(), 0);
     assert_eq!(h.killed_pods(), ["slow", "greedy"]);
+}
+
+#[test]
+fn the_next_agent_reports_a_save_only_if_it_was_cut_short() {
+    for (exit_seconds, message) in [(None, SAVE_CUT_SHORT), (Some(5), NODE_RESTARTED)] {
+        let mut h = node(exit_seconds);
+        start(&mut h, [writer("db", claim(), 20)]);
+        assert_eq!(h.sandbox().stop_timeout, Some(secs(20)));
+        h.step(Input::Shutdown(ShutdownScope::Data));
+        h.advance(secs(21));
+        h.stop_and_restart();
+        h.advance(secs(5));
+        let status = &h.status("db")["containerStatuses"][0];
+        assert_eq!(status["lastState"]["terminated"]["message"], message);
+        assert_eq!(h.running(), 1);
+    }
 }
 
 #[test]
