@@ -174,6 +174,8 @@ fn only_a_command_changes_the_version_behind_a_tag() {
     until_rows_are(&cluster, "2");
     coracle(&cluster, &format!("run {name} --name second --no-service")).ok();
     assert_eq!(image_of("second"), image_of("wiki"));
+    let policy = "/spec/template/spec/containers/0/imagePullPolicy";
+    assert_eq!(cluster.field("deployment/second", policy), "IfNotPresent");
     let mut job = cluster.coracle_command(&["run", &name, "--job", "--name", "once"]);
     let mut job = job.stdout(std::process::Stdio::null()).spawn().unwrap();
     let image = eventually("the Job exists", || {

@@ -171,6 +171,9 @@ impl Workload<'_> {
         let mut container = json!({"name": self.name, "image": image});
         if is_in(&self.repository(), image) {
             container["imagePullPolicy"] = "Never".into();
+        } else if image.contains('@') {
+            // With the tag `latest`, each start would ask the registry about what cannot change.
+            container["imagePullPolicy"] = "IfNotPresent".into();
         }
         let mut pod = json!({});
         for (index, mount) in self.claim_mounts(existing).iter().enumerate() {
