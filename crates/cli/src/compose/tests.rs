@@ -467,6 +467,13 @@ fn the_restart_policy_and_the_mode_choose_the_workload() {
         ("restart: 'on-failure:3'", "Job"),
         ("restart: on-failure, expose: ['80']", "Deployment"),
         ("deploy: {restart_policy: {condition: none}}", "Job"),
+        ("restart: 'no', healthcheck: {test: [CMD, a]}", "Deployment"),
+        ("restart: 'no', healthcheck: {disable: true}", "Job"),
+        ("restart: 'no', healthcheck: {test: [NONE]}", "Job"),
+        (
+            "restart: 'no', deploy: {restart_policy: {delay: 1s}}",
+            "Job",
+        ),
         ("deploy: {mode: global}", "DaemonSet"),
     ] {
         assert_eq!(
@@ -511,6 +518,7 @@ fn a_service_without_restart_may_finish_unless_it_is_a_server() {
     let mut home = Home::new();
     let may_finish = |home: &Home, keys| container(&home.web(keys))["restartPolicy"] == "OnFailure";
     assert!(may_finish(&home, ""));
+    assert!(may_finish(&home, "healthcheck: {disable: true}"));
     assert!(!may_finish(&home, "restart: always"));
     assert!(!may_finish(&home, "expose: ['80']"));
 

@@ -165,7 +165,7 @@ fn restart(draft: &Draft<'_>) -> Restart {
     let deploy = draft.key.get("deploy");
     let policy = deploy.get("restart_policy");
     let mut key = draft.key.get("restart");
-    if policy.is_set() {
+    if policy.get("condition").is_set() {
         key.accept();
         key = policy.get("condition");
     }
@@ -174,10 +174,13 @@ fn restart(draft: &Draft<'_>) -> Restart {
     let attempts = policy.get("max_attempts").number().or(count.parse().ok());
     let attempts = attempts.filter(|attempts| *attempts > 0);
     let must_complete = draft.is_awaited(COMPLETED) || deploy.raw["mode"] == "replicated-job";
+    let check = &draft.key.raw["healthcheck"];
+    let is_checked = !check.is_null() && check["disable"] != true && check["test"][0] != "NONE";
     let is_server = !must_complete
-        && (["ports", "expose", "healthcheck"]
+        && (["ports", "expose"]
             .iter()
             .any(|name| draft.key.get(name).is_set())
+            || is_checked
             || deploy.raw["mode"] == "global"
             || draft.is_awaited("service_healthy"));
     // A database with `on-failure` often declares nothing, but it has dependents.

@@ -81,7 +81,10 @@ impl Machine {
         command.arg(DESCRIPTORS).arg(program);
         command
             .env("HOME", &self.home)
-            .env(super::logind::BUS_VARIABLE, super::logind::bus_in(&self.home))
+            .env(
+                super::logind::BUS_VARIABLE,
+                super::logind::bus_in(&self.home),
+            )
             .env_remove("KUBECONFIG")
             .env_remove("XDG_DATA_HOME");
         command
