@@ -231,6 +231,41 @@ fn a_step_before_the_start_is_refused_if_several_pods_would_run_it() {
 }
 
 #[test]
+fn a_step_before_the_start_has_the_keys_that_compose_has_copied_from_its_service() {
+    let copied = "image: web, entrypoint: [tini], mem_limit: 1000000000, read_only: true, \
+                  cap_drop: [ALL], init: true, networks: {default: null}";
+    let step_of = |keys: &str| {
+        let plan = Home::new().web(&format!(
+            "{copied}, pre_start: [{{command: [migrate], {keys}}}]"
+        ));
+        let step = &plan.services[0].workload["spec"]["template"]["spec"]["initContainers"][0];
+        (step.clone(), container(&plan).clone())
+    };
+    let (step, main) = step_of(copied);
+    assert_eq!(step["command"], json!(["tini"]));
+    assert_eq!(step["args"], json!(["migrate"]));
+    for field in ["resources", "securityContext"] {
+        assert!(
+            step[field].is_object() && step[field] == main[field],
+            "{step}"
+        );
+    }
+    // Before version 5.6, Compose copies nothing, and a step runs without these settings.
+    let (step, _) = step_of("");
+    assert!(
+        step["command"].is_null() && step["resources"].is_null(),
+        "{step}"
+    );
+
+    let other = "services: {web: {read_only: false, pre_start: [{read_only: true}]}}";
+    assert!(
+        Home::new()
+            .refusals(other)
+            .contains("pre_start[0].read_only")
+    );
+}
+
+#[test]
 fn names_that_differ_only_in_punctuation_are_refused() {
     let home = Home::new();
     assert!(
