@@ -194,7 +194,7 @@ pub async fn pack(manifest: &Path, cache: &Path) -> Result<Packed, PackError> {
 /// # Errors
 ///
 /// Fails if there is no file, a file cannot be read, or a link leads out of the directory. Also
-/// fails if a file looks like a private key, a kubeconfig, environment variables or PHP.
+/// fails if a file looks like a private key, a kubeconfig, environment variables, a database or PHP.
 pub fn pack_directory(directory: &Path) -> Result<Packed, PackError> {
     let root = directory.canonicalize()?;
     let name = root.file_name().unwrap_or_default().to_string_lossy();

@@ -9,6 +9,20 @@ const SEARCHED_BYTES_MAX: u64 = 256 << 10;
 /// The extensions of pages and scripts, which may show a key or a kubeconfig as an example.
 const PAGES: [&str; 7] = ["htm", "html", "js", "map", "md", "mjs", "xml"];
 
+/// The extensions of copies and of compressed files, which say nothing about the contents.
+const WRAPPERS: [&str; 10] = [
+    "backup", "bak", "bz2", "gz", "old", "orig", "save", "xz", "zip", "zst",
+];
+/// How the files of SQLite, its log in both byte orders, and PostgreSQL's dumps begin.
+const DATABASE_HEADERS: [&[u8]; 4] = [
+    b"SQLite format 3\0",
+    b"\x37\x7f\x06\x82",
+    b"\x37\x7f\x06\x83",
+    b"PGDMP",
+];
+
+const DATABASE: &str = "a database or its dump";
+const PHP: &str = "PHP source code";
 const KEY: &str = "a private key";
 const KUBECONFIG: &str = "a kubeconfig";
 const VARIABLES: &str = "a file of environment variables";
@@ -17,11 +31,21 @@ const VARIABLES: &str = "a file of environment variables";
 pub(crate) fn kind_of(file: &Path) -> io::Result<Option<&'static str>> {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let name = name.to_lowercase();
-    let extension = name.rsplit_once('.').map_or("", |(_, end)| end);
+    let (_, extensions) = name
+        .trim_end_matches('~')
+        .split_once('.')
+        .unwrap_or_default();
+    let mut extensions = extensions.rsplit('.');
+    let extension = extensions
+        .find(|it| !WRAPPERS.contains(it))
+        .unwrap_or_default();
+    let is_example = name.split('.').any(|it| matches!(it, "example" | "sample"));
     match extension {
-        "key" | "p12" | "pfx" | "jks" | "ppk" => return Ok(Some(KEY)),
-        "php" => return Ok(Some("PHP source code")),
+        "p12" | "pfx" | "jks" | "ppk" => return Ok(Some(KEY)),
+        "php" => return Ok(Some(PHP)),
+        "sql" => return Ok(Some(DATABASE)),
         _ if PAGES.contains(&extension) => return Ok(None),
+        "env" if is_example => {}
         _ if extension == "env" || name.starts_with(".env") => return Ok(Some(VARIABLES)),
         _ if extension == "kubeconfig" || name == "kubeconfig" => return Ok(Some(KUBECONFIG)),
         _ => {}
@@ -30,16 +54,37 @@ pub(crate) fn kind_of(file: &Path) -> io::Result<Option<&'static str>> {
     File::open(file)?
         .take(SEARCHED_BYTES_MAX)
         .read_to_end(&mut bytes)?;
-    if is_binary_key(&bytes) {
+    // A bare secret has no header, so a `.key` must show that it is something else.
+    if is_binary_key(&bytes) || (extension == "key" && !is_public(&bytes)) {
         return Ok(Some(KEY));
+    }
+    if DATABASE_HEADERS.iter().any(|it| bytes.starts_with(it)) {
+        return Ok(Some(DATABASE));
     }
     // Even a file that is not valid text may have a key in it.
     let text = coracle_os::input::decode(&bytes)
         .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
-    if name.split('.').any(|part| part == "env") && text.lines().any(sets_variable) {
+    if text.starts_with("<?php") {
+        return Ok(Some(PHP));
+    }
+    if !is_example && name.split('.').any(|part| part == "env") && text.lines().any(sets_variable) {
         return Ok(Some(VARIABLES));
     }
     Ok(kind_of_text(&text))
+}
+
+/// Whether a file is a public key, a certificate, or a presentation of Keynote, which is a ZIP archive.
+fn is_public(bytes: &[u8]) -> bool {
+    let text = coracle_os::input::decode(bytes).unwrap_or_default();
+    let begins_public = |line: &str| {
+        let is_public = line.contains("PUBLIC KEY") || line.contains("CERTIFICATE");
+        (line.starts_with("-----BEGIN ") && is_public) || line.starts_with("ssh-")
+    };
+    // The second is an OpenPGP packet with a public key of version 4.
+    matches!(
+        bytes,
+        [b'P', b'K', 3, 4, ..] | [0x98, _, 4, ..] | [0x99, _, _, 4, ..]
+    ) || text.lines().map(str::trim).any(begins_public)
 }
 
 /// In DER, PKCS #1, PKCS #8 and SEC 1 all begin with a sequence whose first item is the version 0
@@ -100,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_kubeconfigs_variables_and_php_are_refused_at_any_depth() {
+    fn keys_kubeconfigs_variables_databases_and_php_are_refused_at_any_depth() {
         for (name, text) in [
             ("tls.key", ""),
             ("a/b/c/id_ed25519", PEM),
@@ -110,6 +155,13 @@ mod tests {
             ("env.production", "export A=b"),
             ("key.der", "0.\x02\x01\x000\x05"),
             ("api/config.php", ""),
+            ("config.php.bak", ""),
+            ("config.inc", "<?php $password = 1;"),
+            ("master.key", "0123456789abcdef"),
+            ("both.key", &format!("-----BEGIN CERTIFICATE-----\n{PEM}")),
+            ("users.db", "SQLite format 3\0"),
+            ("dump.sql", ""),
+            ("dump.sql.gz", ""),
             ("ops/admin.yaml", "clusters:\n- {}\ncontexts:\nusers:\n"),
         ] {
             let error = refusal(name, text).expect(name);
@@ -130,6 +182,10 @@ mod tests {
         for (name, text) in [
             ("ca.pem", "-----BEGIN CERTIFICATE-----\n"),
             ("guide.html", PEM),
+            ("repo.key", "-----BEGIN PGP PUBLIC KEY BLOCK-----\n"),
+            ("slides.key", "PK\x03\x04"),
+            ("example.env", "A=b"),
+            ("sql.wasm", ""),
             (".env", "A=b"),
             ("env.json", r#"{"url": "/?a=b"}"#),
         ] {
