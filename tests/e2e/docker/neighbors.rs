@@ -232,6 +232,17 @@ fn a_policy_applies_between_containers_or_its_pod_does_not_start() {
         machine.docker.containers("coracle.dev/container=server"),
         [""; 0]
     );
+
+    // On its own, the pod has nobody to keep out. Then it is the newcomer that has to wait.
+    machine.kubectl(&["delete", "pod/client", "pod/deaf"]);
+    let ready = "--for=condition=Ready";
+    machine.kubectl(&["wait", "pod/server", ready, "--timeout=80s"]);
+    machine.apply(APPLICATION);
+    eventually("the client waits for the module", || {
+        let why = machine.cluster.coracle_command(&["why", "pod/client"]);
+        let ran = finish(machine.hosts.on(0, &why));
+        ran.stdout.contains("br_netfilter").then_some(()).ok_or(ran)
+    });
 }
 
 /// Hides the module's settings from a member, and gives it a `modprobe` that loads nothing.

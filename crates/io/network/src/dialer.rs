@@ -82,12 +82,12 @@ pub(crate) use outside::{OutsideError, dial_host, dial_outside, outside_host};
 #[cfg(target_os = "linux")]
 pub(crate) use policy::Opening;
 #[cfg(target_os = "linux")]
-pub(crate) use policy::about;
-#[cfg(target_os = "linux")]
 pub(crate) use policy::openings;
 #[cfg(target_os = "linux")]
 pub(crate) use policy::pods_in;
 pub(crate) use policy::{End, is_within};
+#[cfg(target_os = "linux")]
+pub(crate) use policy::{about, separates};
 pub use protocol::Protocol;
 pub(crate) use requests::{Connection, Taken, connect_for_request};
 

@@ -154,6 +154,7 @@ pub(super) fn beside_wasm(
             check: ContainerCheck {
                 privileged: Arc::clone(&builder.process.privileged),
                 dns: config.cluster_dns.first().copied(),
+                unfiltered: Arc::default(),
             },
             arguments: builder.process.settings.host_network_helper.clone(),
             replica: Arc::clone(builder.api.replica()),

@@ -536,6 +536,38 @@ pub(crate) fn about<'a>(
         .flat_map(move |direction| policies(view, pod, direction).map(|(key, _)| key))
 }
 
+/// Whether a policy may deny some connection between two pods. Their addresses may be unknown, so
+/// a rule for an `ipBlock` allows nothing here.
+pub(crate) fn separates(view: &View, one: &Arc<Object>, other: &Arc<Object>) -> bool {
+    let query = PolicyQuery {
+        view,
+        target: None,
+        port: 0,
+        protocol: Protocol::Tcp,
+    };
+    let restricts = |pod: &Arc<Object>, direction: &str, peer: &Object| {
+        let allows_all = |rule: &Rule| {
+            let peers = rule.from.as_deref().unwrap_or_default();
+            let is_peer = |it: &Peer| query.is_selected_by(it, &pod.key().namespace, peer);
+            rule.ports.as_ref().is_none_or(Vec::is_empty)
+                && (peers.is_empty() || peers.iter().any(is_peer))
+        };
+        let mut policies = policies(view, pod, direction).peekable();
+        policies.peek().is_some()
+            && !policies.any(|(_, policy)| {
+                let rules = if direction == "ingress" {
+                    &policy.spec.ingress
+                } else {
+                    &policy.spec.egress
+                };
+                rules.iter().flatten().any(allows_all)
+            })
+    };
+    ["ingress", "egress"]
+        .into_iter()
+        .any(|direction| restricts(one, direction, other) || restricts(other, direction, one))
+}
+
 /// Whether a block's range has one of the addresses, and its exceptions have none.
 fn has_address(block: &Block, addresses: &[IpAddr]) -> bool {
     let has_any = |range: &String| addresses.iter().any(|address| is_within(range, *address));

@@ -35,7 +35,6 @@ pub(super) fn is_on_for_all() -> bool {
 pub(super) async fn ensure(privileged: &Privileged, bridges: &[Range]) -> Result<(), Unfiltered> {
     let is_loaded = || Path::new(SYSCTL).exists();
     if !is_loaded() {
-        // Only root may do this, and a helper may not.
         if let Err(error) = privileged.execute(HostCommand::LoadBridgeFilter).await {
             tracing::debug!(%error, "cannot load br_netfilter");
         }

@@ -3,17 +3,20 @@
 //! A dropped packet looks like a busy machine. So a failure takes several attempts in a row, each
 //! with twice the time of the last.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::ObjectKey;
+use coracle_api::resources::{NETWORK_POLICIES, PODS};
+use coracle_api::{Object, ObjectKey};
 use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -97,20 +100,37 @@ async fn resolve(server: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the other pods of a pod's node that are on its bridge, or may be soon.
+fn neighbors<'a>(
+    view: &'a View,
+    pod: &'a Object,
+    bridge: Range,
+) -> impl Iterator<Item = &'a Arc<Object>> {
+    let of_node = view.indexed(&PODS, "spec.nodeName", pod.attribute("spec.nodeName"));
+    of_node.filter(move |other| {
+        let address = other.attribute("status.podIP").parse().ok();
+        other.key() != pod.key()
+            && !matches!(other.attribute("status.phase"), "Succeeded" | "Failed")
+            && address.is_none_or(|address| bridge.contains(address))
+    })
+}
+
 /// The check of one node.
 #[derive(Clone, Debug)]
 pub struct ContainerCheck {
     pub privileged: Arc<Privileged>,
     /// The address of the DNS Service. Its TCP port stands for all Services.
     pub dns: Option<IpAddr>,
+    /// The pods with a policy that have started on a bridge without a filter.
+    pub unfiltered: Arc<Mutex<BTreeSet<ObjectKey>>>,
 }
 
 impl ContainerCheck {
-    /// Makes sure that the policies of a new pod, if it has any, apply on its node's bridge.
+    /// Makes sure that the policies between a new pod and its neighbors apply on their bridge.
     ///
     /// # Errors
     ///
-    /// Fails if they cannot. The pod must not start then.
+    /// Fails if they cannot, and would deny something there. The pod must not start then.
     pub async fn protect(
         &self,
         view: &View,
@@ -118,13 +138,38 @@ impl ContainerCheck {
         bridge: Range,
     ) -> Result<(), Unfiltered> {
         // A pod that the view lacks comes from a checkpoint, and may have policies.
-        let is_open = view
-            .object(pod)
-            .is_some_and(|pod| dialer::about(view, pod).next().is_none());
-        if is_open {
+        let Some(object) = view.object(pod) else {
+            return bridge_filter::ensure(&self.privileged, &[bridge]).await;
+        };
+        if view.count(&NETWORK_POLICIES, None) == 0 || bridge_filter::is_on_for_all() {
             return Ok(());
         }
-        bridge_filter::ensure(&self.privileged, &[bridge]).await
+        let has_policy = dialer::about(view, object).next().is_some();
+        if !has_policy && !self.has_separate_neighbor(view, object, bridge) {
+            return Ok(());
+        }
+        let Err(error) = bridge_filter::ensure(&self.privileged, &[bridge]).await else {
+            return Ok(());
+        };
+        let mut unfiltered = self.unfiltered.lock();
+        let mut others = neighbors(view, object, bridge);
+        if !has_policy || others.any(|other| dialer::separates(view, object, other)) {
+            return Err(error);
+        }
+        unfiltered.retain(|pod| view.object(pod).is_some());
+        unfiltered.insert(pod.clone());
+        Ok(())
+    }
+
+    /// Whether a pod that has already started must be kept apart from this one. One that has not
+    /// started does not count, because it is the one to wait.
+    fn has_separate_neighbor(&self, view: &View, pod: &Arc<Object>, bridge: Range) -> bool {
+        let unfiltered = self.unfiltered.lock();
+        neighbors(view, pod, bridge).any(|other| {
+            let has_started =
+                other.attribute("status.phase") == "Running" || unfiltered.contains(other.key());
+            has_started && dialer::separates(view, pod, other)
+        })
     }
 
     /// Repeats the check with the helper in the container at `address`, until that helper exits.

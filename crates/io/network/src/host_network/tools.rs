@@ -193,7 +193,17 @@ async fn change_route(change: &str, range: Range, more: &[&str]) -> io::Result<(
 
 /// Loads the module that passes bridged packets through the host's rules.
 pub(super) async fn load_bridge_filter() -> io::Result<()> {
-    run("modprobe", &["br_netfilter"], None).await.map(drop)
+    if run("modprobe", &["br_netfilter"], None).await.is_ok() {
+        return Ok(());
+    }
+    // That needs root. But the kernel loads the module by itself for its first rule about a bridge's
+    // ports, which needs only CAP_NET_ADMIN. This rule has no target, and so no other effect.
+    let rule = Rule {
+        table: "filter",
+        words: "FORWARD -m physdev --physdev-is-bridged".into(),
+    };
+    rule.run("--append").await?;
+    rule.run("--delete").await
 }
 
 /// Turns that module on for the bridge of a node. Unlike the sysctl, this leaves the bridges of

@@ -62,6 +62,30 @@ fn check_all(specs: &[Value], connections: &[&str]) {
 }
 
 #[test]
+fn two_pods_are_separate_unless_each_may_use_all_ports_of_the_other() {
+    let from_web = json!([{"podSelector": {"matchLabels": {"app": "web"}}}]);
+    let of_db =
+        |rule: Value| json!({"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [rule]});
+    let no_egress = json!({"podSelector": {}, "policyTypes": ["Egress"]});
+    for (specs, other, expected) in [
+        (vec![], "shop-web", false),
+        (vec![of_db(json!({"from": from_web}))], "shop-web", false),
+        (vec![of_db(json!({"from": from_web}))], "other-web", true),
+        (
+            vec![of_db(json!({"ports": [{"port": 1}]}))],
+            "shop-web",
+            true,
+        ),
+        (vec![no_egress], "other-web", true),
+    ] {
+        let view = world(&specs);
+        let [db, other] = ["shop-db", other].map(|uid| view.by_uid(&uid.into()).unwrap());
+        assert_eq!(separates(&view, db, other), expected, "{specs:?}");
+        assert_eq!(separates(&view, other, db), expected, "{specs:?}");
+    }
+}
+
+#[test]
 fn without_policies_everything_is_allowed() {
     check_all(
         &[],
