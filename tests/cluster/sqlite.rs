@@ -64,12 +64,63 @@ pub(crate) async fn sql(cluster: &Cluster, target: &str, statements: &str) -> St
     response.expect("the guest responds")
 }
 
+fn in_scope(scope: &str) -> Value {
+    json!({"metadata": {"annotations": {"coracle.dev/key-value-scope": scope}}})
+}
+
+#[needs_wasm_targets]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canary_gets_no_database_until_it_says_whose_data_it_wants() {
+    let cluster = builder().start().await.unwrap();
+    deploy(&cluster, "shop", json!({})).await;
+    deploy(&cluster, "canary", json!({})).await;
+    let create = "CREATE TABLE t (a);\nINSERT INTO t VALUES (35)";
+    assert_eq!(sql(&cluster, "shop", create).await, "");
+
+    let refusal = sql(&cluster, "canary", create).await;
+    let cause = eventually_async("the canary is failing", TIMEOUT, async || {
+        let explanation = cluster.why("deployment/canary").await.ok()?;
+        (explanation.verdict == coracle_why::Verdict::Failing).then_some(explanation.cause)
+    })
+    .await;
+    for text in [refusal, cause] {
+        for scope in ["deployment.shop", "deployment.canary"] {
+            let line = format!("`coracle.dev/key-value-scope: {scope}`");
+            assert!(text.contains(&line), "{text}");
+        }
+    }
+    let claims = get(&cluster, CLAIMS).await;
+    assert_eq!(claims["items"].as_array().unwrap().len(), 1);
+
+    deploy(&cluster, "canary", in_scope("deployment.shop")).await;
+    eventually_async("the canary has the row", TIMEOUT, async || {
+        let response = try_sql(&cluster, "canary", "SELECT a FROM t").await;
+        response.filter(|text| text == "35")
+    })
+    .await;
+    cluster.shutdown().await.unwrap();
+}
+
+#[needs_wasm_targets]
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_workloads_that_open_the_first_database_together_one_is_refused() {
+    let cluster = builder().start().await.unwrap();
+    let names = ["shop", "migration"];
+    for name in names {
+        deploy(&cluster, name, json!({})).await;
+    }
+    let responses = join_all(names.map(|name| sql(&cluster, name, "SELECT 1"))).await;
+    let served = responses.iter().filter(|response| *response == "1");
+    assert_eq!(served.count(), 1, "{responses:?}");
+    cluster.shutdown().await.unwrap();
+}
+
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_workload_gets_its_own_database_on_demand_which_outlives_its_pods() {
     let cluster = builder().start().await.unwrap();
     deploy(&cluster, "todo", json!({})).await;
-    deploy(&cluster, "other", json!({})).await;
+    deploy(&cluster, "other", in_scope("deployment.other")).await;
     let create = "CREATE TABLE t (a);\nINSERT INTO t VALUES (35)";
     assert_eq!(sql(&cluster, "todo", create).await, "");
     let claim = format!("{CLAIMS}/sqlite.default.deployment.todo.default");

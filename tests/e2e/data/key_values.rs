@@ -254,8 +254,8 @@ fn a_secret_can_only_name_servers_that_its_pod_may_reach() {
 fn deployments_under_the_default_account_share_keys_only_by_choice() {
     let cluster = Embedded::with(|builder, _| with_keys(builder));
     for (name, annotations) in [
-        ("a", json!({})),
-        ("b", json!({})),
+        ("a", json!({"coracle.dev/key-value-scope": "deployment.a"})),
+        ("b", json!({"coracle.dev/key-value-scope": "deployment.b"})),
         ("c", json!({"coracle.dev/key-value-scope": "deployment.a"})),
     ] {
         let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},

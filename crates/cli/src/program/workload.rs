@@ -8,7 +8,7 @@ use coracle::cli::WAIT_MAX;
 use coracle::{ApplyOptions, ClusterResult, Manifest};
 use coracle_api::name::dns_1035_label;
 use coracle_api::typed::{self, AnyObject, ObjectList, Service};
-use coracle_api::well_known::{BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_LABEL, MANAGED_BY_RUN};
+use coracle_api::well_known::{BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_DEV, MANAGED_BY_LABEL, MANAGED_BY_RUN};
 use coracle_compose::image_volumes::is_claim_of;
 use coracle_why::{Explanation, Verdict};
 use serde_json::Value;
@@ -44,7 +44,7 @@ impl Manager {
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Run => MANAGED_BY_RUN,
-            Self::Dev => "coracle-dev",
+            Self::Dev => MANAGED_BY_DEV,
         }
     }
 

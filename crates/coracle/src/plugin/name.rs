@@ -5,7 +5,7 @@ use std::fmt;
 use coracle_api::ObjectKey;
 use coracle_api::name::dns_label;
 use coracle_api::resources::{DEPLOYMENTS, PODS};
-use coracle_api::well_known::PLUGIN_IMAGE_HOST;
+use coracle_api::well_known::{PLUGIN_ACCOUNT_PREFIX, PLUGIN_IMAGE_HOST};
 use sha2::{Digest as _, Sha256};
 
 use super::error::{PluginError, PluginErrorKind};
@@ -46,7 +46,7 @@ impl PluginName {
 
     /// The name of the ServiceAccount, the Role and the RoleBinding, if the plugin needs them.
     pub(super) fn account(&self) -> String {
-        format!("plugin-{}", self.name)
+        format!("{PLUGIN_ACCOUNT_PREFIX}{}", self.name)
     }
 
     /// Names the image of a component. The same bytes get the same name on every host, so deploying

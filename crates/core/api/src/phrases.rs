@@ -31,6 +31,8 @@ pub const STOPPED_FOR_FAILING: &str = "The node stopped the container, because i
 pub const CONTAINERS_FAIL: &str = "containers do not work";
 /// A pod cannot mount a replicated claim on its node.
 pub const NEEDS_FUSE: &str = "Linux containers need FUSE";
+/// A pod is refused a new bucket or database. The error reaches a worker only as text.
+pub const WOULD_START_EMPTY: &str = "would start without its data";
 
 /// Follows `Pod NAME` in [`pod_waits`].
 const WAITS: &str = "waits:";

@@ -90,6 +90,10 @@ pub const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
 pub const MANAGED_BY_COMPOSE: &str = "coracle-compose";
 /// The value of [`MANAGED_BY_LABEL`] on the objects of `coracle run`.
 pub const MANAGED_BY_RUN: &str = "coracle-run";
+/// The value of [`MANAGED_BY_LABEL`] on the objects of `coracle dev`.
+pub const MANAGED_BY_DEV: &str = "coracle-dev";
+/// Precedes a plugin's name in the name of its ServiceAccount.
+pub const PLUGIN_ACCOUNT_PREFIX: &str = "plugin-";
 
 // Services and Ingresses.
 

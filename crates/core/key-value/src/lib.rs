@@ -10,6 +10,7 @@
 //! A member checks the limits when it prepares a write. It cannot see other members' in-flight
 //! writes, so an account may exceed the limits by the size of those writes.
 
+mod creation;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +59,8 @@ pub struct Bucket {
     account: String,
     /// Prefixed with `<scope>:` if the bucket has a scope.
     name: String,
+    /// Whether the caller is a pod that has not said whose keys it wants.
+    is_implied: bool,
 }
 
 /// The number and total stored size of a set of rows.
@@ -119,6 +122,7 @@ impl Bucket {
             namespace: namespace.to_string(),
             account: account.to_owned(),
             name: name.to_owned(),
+            is_implied: false,
         })
     }
 
@@ -135,40 +139,13 @@ impl Bucket {
         }
     }
 
-    /// Checks that a pod of `owner` may open this bucket, which must be in that owner's scope.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the bucket is empty, but the pod's workload has left keys in the bucket of the same
-    /// name under an earlier ServiceAccount or scope. The pod would otherwise start without its
-    /// data.
-    pub fn check_may_open(&self, view: &View, owner: &Owner) -> Result<(), KeyValueError> {
-        if self.has_keys(view) {
-            return Ok(());
+    /// Returns the same bucket as the pods of an owner see it.
+    #[must_use]
+    pub fn of_owner(self, owner: &Owner) -> Self {
+        Self {
+            is_implied: !owner.is_chosen,
+            ..self.in_scope(&owner.scope)
         }
-        let Self {
-            namespace,
-            account,
-            name,
-        } = self;
-        let unscoped = name.split_once(':').map_or(name.as_str(), |(_, it)| it);
-        let checked = owner.check_may_start_empty(view, namespace, |former| {
-            let bucket = Self {
-                namespace: namespace.clone(),
-                account: former.account.clone(),
-                name: unscoped.to_owned(),
-            };
-            Some(bucket.in_scope(&former.scope)).filter(|it| it.has_keys(view))
-        });
-        checked.map_err(|left| {
-            other(format!(
-                "{left}. To take the keys along, copy those of \
-                 `coracle kv list {} -n {namespace} --service-account {}` with \
-                 `coracle kv set {name} KEY VALUE -n {namespace} --service-account {account}`. \
-                 To start without them, delete them, or set any key in that way",
-                left.data.name, left.data.account
-            ))
-        })
     }
 
     fn has_keys(&self, view: &View) -> bool {
@@ -194,6 +171,7 @@ impl Bucket {
             namespace: namespace.into(),
             account: account.into(),
             name: full_name.into(),
+            is_implied: false,
         })
     }
 
@@ -228,7 +206,10 @@ impl Bucket {
         call: &KeyValueCall,
         reserved: Rows,
     ) -> Result<Prepared, KeyValueError> {
-        let prepared = self.effect(view, call, reserved)?;
+        let mut prepared = self.effect(view, call, reserved)?;
+        if let Prepared::Write { transaction, .. } = &mut prepared {
+            self.record_use(view, call, transaction);
+        }
         // Only writes that grow the store count against its quota, so a guest can still delete keys
         // when the store is full.
         if let Prepared::Write { growth, .. } = &prepared
@@ -474,7 +455,7 @@ impl Bucket {
 /// bucket name.
 pub fn buckets<'a>(view: &'a View, namespace: &str) -> BTreeMap<(&'a str, &'a str), Rows> {
     let mut all = BTreeMap::<_, Rows>::new();
-    for row in below(view, namespace, "") {
+    for row in keys_in(view, namespace) {
         let mut parts = row.key().name.split('/');
         let rows = all
             .entry((
@@ -504,7 +485,7 @@ pub struct StoredValue {
 ///
 /// Fails if a stored value cannot be read.
 pub fn stored_values(view: &View, namespace: &str) -> Result<Vec<StoredValue>, KeyValueError> {
-    let rows = below(view, namespace, "").map(|row| {
+    let rows = keys_in(view, namespace).map(|row| {
         let mut parts = row.key().name.splitn(3, '/').map(str::to_owned);
         Ok(StoredValue {
             account: parts.next().unwrap_or_default(),
@@ -577,6 +558,11 @@ pub fn overflow(key: &str) -> KeyValueError {
 
 fn is_plain(name: &str, chars_max: usize) -> bool {
     name.len() <= chars_max && name.chars().all(is_plain_char)
+}
+
+/// Returns the rows of all buckets in a namespace.
+fn keys_in<'a>(view: &'a View, namespace: &str) -> impl Iterator<Item = &'a Object> {
+    below(view, namespace, "").filter(|row| !creation::is_record(row))
 }
 
 /// Returns the rows in a namespace whose names start with `prefix`.

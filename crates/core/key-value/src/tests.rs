@@ -520,9 +520,8 @@ fn a_workload_with_a_new_service_account_does_not_start_on_an_empty_bucket() {
     };
     let open = |world: &World, account: &str, name: &str| {
         let owner = Owner {
-            account: account.into(),
-            scope: String::new(),
             workload: Some("deployment.web".into()),
+            ..Owner::named(account, "")
         };
         bucket(account, name).check_may_open(&world.store.view(), &owner)
     };
@@ -543,4 +542,122 @@ fn a_workload_with_a_new_service_account_does_not_start_on_an_empty_bucket() {
     // A pod of the old revision keeps working during the rollout.
     fill(&mut world, bucket("new", "orders"));
     open(&world, "old", "orders").unwrap();
+}
+
+/// A pod of the ServiceAccount `default` with the bucket `carts`.
+struct Shopper(Owner);
+
+impl Shopper {
+    fn implied(name: &str) -> Self {
+        let workload = format!("deployment.{name}");
+        Self(Owner {
+            is_chosen: false,
+            workload: Some(workload.clone()),
+            ..Owner::named("default", &workload)
+        })
+    }
+
+    fn prepare(&self, world: &World, call: &KeyValueCall) -> Result<Prepared, KeyValueError> {
+        let view = world.store.view();
+        let bucket = Bucket::named("shop", &self.0.account, "carts").unwrap();
+        let bucket = bucket.of_owner(&self.0);
+        bucket.check_may_open(&view, &self.0)?;
+        bucket.prepare(&world.options, &view, call, Rows::default())
+    }
+
+    fn transaction(&self, world: &World, call: &KeyValueCall) -> Transaction {
+        match self.prepare(world, call).unwrap() {
+            Prepared::Write { transaction, .. } => transaction,
+            Prepared::Response(response) => panic!("{response:?} is no write"),
+        }
+    }
+
+    fn write(&self, world: &mut World, call: &KeyValueCall) {
+        world.apply(self.transaction(world, call)).unwrap();
+    }
+
+    fn refusal(&self, world: &World) -> Option<String> {
+        let opened = self.prepare(world, &KeyValueCall::Open);
+        opened.err().map(|error| error.to_string())
+    }
+}
+
+fn add_cart() -> KeyValueCall {
+    KeyValueCall::Set(vec![("cart".into(), Bytes::new())])
+}
+
+fn remove_cart() -> KeyValueCall {
+    KeyValueCall::Delete(vec!["cart".into()])
+}
+
+#[test]
+fn only_a_pod_that_asks_for_it_gets_a_second_bucket_of_a_name() {
+    let mut world = World::new();
+    world.set("other", b"label").unwrap();
+    Shopper(Owner::named("plugin-filter", "")).write(&mut world, &add_cart());
+    Shopper::implied("web").write(&mut world, &add_cart());
+
+    let refusal = Shopper::implied("canary").refusal(&world).unwrap();
+    for scope in ["deployment.web", "deployment.canary"] {
+        let line = format!("`coracle.dev/key-value-scope: {scope}`");
+        assert!(refusal.contains(&line), "{refusal}");
+    }
+
+    Shopper(Owner::named("till", "")).write(&mut world, &add_cart());
+    let refusal = Shopper::implied("canary").refusal(&world).unwrap();
+    assert!(refusal.contains("`serviceAccountName: till`"), "{refusal}");
+
+    Shopper(Owner::named("default", "deployment.canary")).write(&mut world, &add_cart());
+    assert_eq!(Shopper::implied("canary").refusal(&world), None);
+}
+
+#[test]
+fn of_two_first_writes_to_different_buckets_only_one_commits() {
+    let mut world = World::new();
+    let late = Shopper::implied("canary").transaction(&world, &add_cart());
+    Shopper::implied("web").write(&mut world, &add_cart());
+    assert!(world.apply(late).unwrap_err().is_conflict());
+}
+
+#[test]
+fn a_workload_that_deletes_its_last_key_keeps_its_bucket() {
+    let mut world = World::new();
+    // An earlier version gave each workload a bucket.
+    for name in ["web", "queue"] {
+        Shopper(Owner::named("default", &format!("deployment.{name}")))
+            .write(&mut world, &add_cart());
+    }
+    let queue = Shopper::implied("queue");
+    queue.write(&mut world, &remove_cart());
+    assert_eq!(queue.refusal(&world), None);
+    let view = world.store.view();
+    assert!(buckets(&view, "shop").into_keys().eq([("default", "deployment.web:carts")]));
+    assert_eq!(stored_values(&view, "shop").unwrap().len(), 1);
+
+    // A newcomer that finds no keys at all may be the successor of any of them.
+    Shopper::implied("web").write(&mut world, &remove_cart());
+    Shopper::implied("canary").write(&mut world, &add_cart());
+    assert!(queue.refusal(&world).is_some());
+}
+
+#[test]
+fn the_programs_of_commands_and_compose_files_have_chosen_their_data() {
+    let mut world = World::new();
+    for (manager, app, is_chosen) in [
+        ("coracle-run", "web", true),
+        ("coracle-dev", "web", true),
+        ("coracle-compose", "", true),
+        ("coracle-run", "original", false),
+        ("Helm", "web", false),
+    ] {
+        let key = ObjectKey::new(PODS, "shop", "p");
+        let labels = json!({"pod-template-hash": "5d4", "app": app, "app.kubernetes.io/managed-by": manager});
+        let owners = json!([{"apiVersion": "v1", "kind": "ReplicaSet", "name": "web-5d4", "uid": "set", "controller": true}]);
+        let pod = json!({"metadata": {"uid": "p", "labels": labels, "ownerReferences": owners}});
+        world.apply(put(key.clone(), pod, &[])).unwrap();
+        let view = world.store.view();
+        let owner = Owner::of_pod(&view, view.object(&key).unwrap());
+        assert_eq!(owner.scope, "deployment.web");
+        assert_eq!(owner.is_chosen, is_chosen, "{manager} {app}");
+    }
 }

@@ -72,6 +72,8 @@ pub(crate) const STARTED: &str = "Started";
 pub(crate) const STARTING: &str = "Starting";
 /// Specific to Coracle: the kubelet waits out a grace period silently.
 pub(crate) const STILL_RUNNING: &str = "StillRunning";
+/// Specific to Coracle: a guest was refused a new, empty bucket or database.
+pub(crate) const STORE_REFUSED: &str = "StoreRefused";
 pub(crate) const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 pub(crate) const UNHEALTHY: &str = "Unhealthy";
 /// Specific to Coracle: the kubelet starts a pod while another is exiting on the same volume.
@@ -82,3 +84,5 @@ pub fn exit_reason(exit: &Exit) -> String {
     let default = if exit.code == 0 { COMPLETED } else { ERROR };
     exit.reason.as_deref().unwrap_or(default).to_owned()
 }
+/// Specific to Coracle: a guest was still working at the end of its grace period.
+pub(crate) const WORK_INTERRUPTED: &str = "WorkInterrupted";

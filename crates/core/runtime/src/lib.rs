@@ -458,6 +458,18 @@ pub enum RuntimeEvent {
         /// A message for an Event, with the counts and the last status.
         message: String,
     },
+    /// A guest was refused a new, empty bucket or database. Runtimes rate-limit these reports.
+    StoreRefused {
+        id: ContainerId,
+        /// The guest's error, which has the remedies.
+        message: String,
+    },
+    /// A container was killed while its guests were working.
+    WorkInterrupted {
+        id: ContainerId,
+        /// A message for an Event, which says how much was running.
+        message: String,
+    },
     /// The result of creating a container.
     ContainerCreated {
         id: ContainerId,

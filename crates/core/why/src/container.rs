@@ -38,7 +38,9 @@ pub(crate) const HANDLER_FAILED: &str = "HandlerFailed";
 /// The reason of the Event about a guest, or a Service behind an Ingress, that answers many requests
 /// with a status of 500 or more.
 pub(crate) const SERVER_ERRORS: &str = "ServerErrors";
-/// How long those two Events stay relevant. A node repeats them after five minutes if the requests
+/// The reason of the Event about a guest that was refused a new, empty bucket or database.
+pub(crate) const STORE_REFUSED: &str = "StoreRefused";
+/// How long those Events stay relevant. A node repeats them after five minutes if the requests
 /// keep failing.
 const HANDLER_FAILURE_WINDOW: Duration = Duration::from_mins(10);
 /// The exit code of a guest that trapped.
@@ -82,8 +84,8 @@ pub(crate) fn is_still_relevant(view: &AuthorizedView<'_>, failure: Event<'_>) -
         .is_some_and(|at| view.now.saturating_since(at) < HANDLER_FAILURE_WINDOW)
 }
 
-/// Returns the Event for a recent trap while the container's running instance handled a request or
-/// call, or else for its recent server errors.
+/// Returns the Event for a recent failure of the container's running instance: a refused store, a
+/// trap in a request or call, or else server errors.
 fn handler_failure<'a>(
     view: &AuthorizedView<'_>,
     status: ContainerStatus<'_>,
@@ -99,7 +101,9 @@ fn handler_failure<'a>(
         let is_recent = newest.last_timestamp() >= Some(started) && is_still_relevant(view, newest);
         is_recent.then_some(newest)
     };
-    recent(HANDLER_FAILED).or_else(|| recent(SERVER_ERRORS))
+    [STORE_REFUSED, HANDLER_FAILED, SERVER_ERRORS]
+        .into_iter()
+        .find_map(recent)
 }
 
 /// Returns the Event about the latest step of a pod's start.
@@ -182,7 +186,14 @@ impl ContainerCheck<'_> {
                 "Container {name} is starting again after a restart of its node."
             ));
         }
-        let finding = if state.terminated().exists() {
+        let finding = if let Some(refusal) = self.refused_store() {
+            Finding::failing(format!(
+                "Container {} cannot open its store: {}.",
+                self.name,
+                refusal.message_or_reason()
+            ))
+            .advise("A workload has the annotations of its pods in spec.template.metadata.")
+        } else if state.terminated().exists() {
             self.terminated(state.terminated())
         } else if matches!(
             state.waiting().reason(),
@@ -212,6 +223,21 @@ impl ContainerCheck<'_> {
             logs: self.logs(),
             ..finding
         }
+    }
+
+    /// Returns the Event about a store that the container's latest instance was refused. The crash
+    /// or the failed requests that follow are only its symptoms.
+    fn refused_store(&self) -> Option<Event<'_>> {
+        let mut events = events_of(self.status, self.events);
+        let refusal = events.find(|event| event.reason() == STORE_REFUSED)?;
+        let state = self.status.state();
+        let started = state
+            .running()
+            .started_at()
+            .or(state.terminated().started_at())
+            .or(self.status.last_state().terminated().started_at())?;
+        let is_over = state.running().exists() && !is_still_relevant(self.view, refusal);
+        (refusal.last_timestamp() >= Some(started) && !is_over).then_some(refusal)
     }
 
     /// Returns whether the container ended with its node, which is about to start it again.

@@ -19,7 +19,7 @@ use coracle_store::View;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::container::{HANDLER_FAILED, SERVER_ERRORS};
+use crate::container::{HANDLER_FAILED, SERVER_ERRORS, STORE_REFUSED};
 use crate::value::{line, name, namespace};
 use crate::{Lags, Log, Member, Members, Ports, Role, ports_of};
 
@@ -377,7 +377,7 @@ impl<'a> AuthorizedView<'a> {
 }
 
 fn reports_failed_requests(event: &Object) -> bool {
-    matches!(event.attribute("reason"), HANDLER_FAILED | SERVER_ERRORS)
+    matches!(event.attribute("reason"), HANDLER_FAILED | SERVER_ERRORS | STORE_REFUSED)
 }
 
 /// Reads some fields of an object and adds its `kind`.

@@ -159,7 +159,7 @@ impl Claim {
         }
     }
 
-    /// Returns the same claim, but one that is created even if its workload has had another
+    /// Returns the same claim, but one that is created even if there is another
     /// database for the label. An import is how that one's data gets here.
     #[must_use]
     pub fn for_import(mut self) -> Self {
@@ -267,7 +267,14 @@ impl Origin {
                  To start empty, create the claim {} yourself, or delete the old one",
                 self.claim_name()
             ))
-        })
+        })?;
+        let claims = view.list_prefixed(&PERSISTENT_VOLUME_CLAIMS, namespace, DATABASE_PREFIX);
+        let existing = claims
+            .filter(|claim| !claim.is_terminating())
+            .filter_map(|claim| Owner::of_database(claim))
+            .filter_map(|(owner, its_label)| (its_label == *label).then_some(owner));
+        let checked = owner.check_may_add("database", label, existing);
+        checked.map_err(|second| DatabaseError::Unavailable(second.to_string()))
     }
 
     /// Returns `sqlite.ACCOUNT.SCOPE.LABEL`, or a digest if that would be invalid or ambiguous.
@@ -294,11 +301,7 @@ mod tests {
     use super::*;
 
     fn name(account: &str, scope: &str, label: &str) -> String {
-        let owner = Owner {
-            account: account.into(),
-            scope: scope.into(),
-            workload: None,
-        };
+        let owner = Owner::named(account, scope);
         Claim::new("shop", owner, label).name().to_owned()
     }
 

@@ -89,6 +89,8 @@ pub struct Gateway {
     /// A pod's controller can change, but its databases must not.
     owners: Mutex<BTreeMap<Uid, Owner>>,
     writers: Mutex<Writers>,
+    /// Held while a claim is created.
+    creating: tokio::sync::Mutex<()>,
 }
 
 impl Gateway {
@@ -107,6 +109,7 @@ impl Gateway {
             pool: Arc::default(),
             owners: Mutex::default(),
             writers: Mutex::default(),
+            creating: tokio::sync::Mutex::default(),
         }
     }
 

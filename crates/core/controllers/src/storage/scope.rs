@@ -1,23 +1,26 @@
 //! Scopes, which determine the pods of a ServiceAccount that share keys and databases.
 
-use std::cmp::Reverse;
-use std::fmt;
+mod new_store;
+
 use std::sync::Arc;
 
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
 use coracle_api::resources::{
-    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS,
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS,
     REPLICATION_CONTROLLERS, STATEFUL_SETS,
 };
 use coracle_api::selector::{is_dns_label, is_dns_subdomain};
 use coracle_api::storage::DELETED_IN_USE;
 use coracle_api::typed::{AnyObject, PersistentVolumeClaim};
-use coracle_api::well_known::POD_TEMPLATE_HASH_LABEL;
+use coracle_api::well_known::{
+    MANAGED_BY_COMPOSE, MANAGED_BY_DEV, MANAGED_BY_LABEL, MANAGED_BY_RUN, POD_TEMPLATE_HASH_LABEL,
+};
 use coracle_api::workload::pod::is_terminal;
-use coracle_api::{GroupResource, Object, ObjectKey, OwnerReference};
-use coracle_base::OrderBy as _;
+use coracle_api::{GroupResource, Object, OwnerReference};
 use coracle_store::View;
 use serde_json::Value;
+
+pub use self::new_store::{LeftBehind, SecondStore};
 
 /// The maximum length of a scope, which is the same as for an object name.
 pub const CHARS_MAX: usize = 253;
@@ -109,27 +112,35 @@ pub struct Owner {
     /// `KIND.NAME` of the pod's workload, if it has one. It has no part in the names of buckets and
     /// databases.
     pub workload: Option<String>,
-}
-
-/// The error for a workload whose data in a bucket or a database belongs to an earlier [`Owner`].
-#[derive(Debug)]
-pub struct LeftBehind<T> {
-    /// The workload, as `KIND/NAME`.
-    pub workload: String,
-    pub data: T,
-}
-
-impl<T> fmt::Display for LeftBehind<T> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "the ServiceAccount or the scope of {} has changed, so it would start without its data",
-            self.workload
-        )
-    }
+    /// Whether the pod says whose data it wants, instead of leaving that to its workload's name.
+    pub is_chosen: bool,
 }
 
 impl Owner {
+    /// Returns the owner that the name of a bucket or a database shows.
+    pub fn named(account: &str, scope: &str) -> Self {
+        Self {
+            account: account.to_owned(),
+            scope: scope.to_owned(),
+            workload: None,
+            is_chosen: true,
+        }
+    }
+
+    /// Returns whose database a claim holds, and its label, if pods can open it.
+    pub fn of_database(claim: &Object) -> Option<(Self, String)> {
+        let name = &*claim.key().name;
+        let Some((owner, label)) = name.rsplit_once('.') else {
+            let origin = origin_of(claim)?;
+            let owner = Self::named(origin["serviceAccount"].as_str()?, origin["scope"].as_str()?);
+            let label = origin["label"].as_str()?.to_owned();
+            return owner.may_open(claim).then_some((owner, label));
+        };
+        let owner = owner.strip_prefix(DATABASE_PREFIX)?.strip_prefix('.')?;
+        let (account, scope) = owner.split_once('.').unwrap_or((owner, ""));
+        Some((Self::named(account, scope), label.to_owned()))
+    }
+
     pub fn of_pod(view: &View, pod: &Object) -> Self {
         let workload = pod.metadata().controller().map(|owner| {
             let (kind, name) = workload(view, pod, owner);
@@ -200,81 +211,6 @@ impl Owner {
             .is_none_or(|it| it["serviceAccount"] == self.account && it["scope"] == self.scope)
     }
 
-    /// Checks that a workload may start with a new, empty bucket or database.
-    ///
-    /// Changing a workload's ServiceAccount or scope gives it different buckets and databases,
-    /// which the user may not expect. So an empty one is refused if the workload has data under a
-    /// former owner.
-    ///
-    /// Call this only if the current owner does not have the bucket or database yet. `find` looks
-    /// for it under a former owner.
-    ///
-    /// # Errors
-    ///
-    /// Returns what `find` has found for the most recent former owner that has the data.
-    pub fn check_may_start_empty<T>(
-        &self,
-        view: &View,
-        namespace: &str,
-        find: impl FnMut(&Self) -> Option<T>,
-    ) -> Result<(), LeftBehind<T>> {
-        let Some(workload) = &self.workload else {
-            return Ok(());
-        };
-        let former = self.former(view, namespace, workload);
-        former.iter().find_map(find).map_or(Ok(()), |data| {
-            let workload = workload.replacen('.', "/", 1);
-            Err(LeftBehind { workload, data })
-        })
-    }
-
-    /// Returns the other owners that a workload may have had, the latest first. They are found in
-    /// the origins of its databases and in its old revisions. The defaults are included too,
-    /// because the workload may have started with them.
-    fn former(&self, view: &View, namespace: &str, workload: &str) -> Vec<Self> {
-        let (kind, name) = workload.split_once('.').unwrap_or_default();
-        let object = WORKLOADS
-            .into_iter()
-            .find(|it| it.resource.strip_suffix('s') == Some(kind))
-            .and_then(|resource| view.object(&ObjectKey::new(resource, namespace, name)));
-        let age = |it: &&Arc<Object>| Reverse((it.metadata().creation_timestamp, it.revision()));
-
-        let mut claims: Vec<&Arc<Object>> = view
-            .list_prefixed(&PERSISTENT_VOLUME_CLAIMS, namespace, DATABASE_PREFIX)
-            .collect();
-        claims.order_by_key(age);
-        let mut former = Vec::new();
-        for origin in claims.into_iter().filter_map(|claim| origin_of(claim)) {
-            let text = |field: &str| origin[field].as_str().unwrap_or_default().to_owned();
-            if origin["workload"] == workload {
-                former.push(Self {
-                    account: text("serviceAccount"),
-                    scope: text("scope"),
-                    workload: self.workload.clone(),
-                });
-            }
-        }
-
-        let uid = object.and_then(|it| it.metadata().uid.as_ref());
-        let mut revisions: Vec<&Arc<Object>> = uid
-            .into_iter()
-            .flat_map(|uid| view.owned_by(uid))
-            .filter(|it| it.key().resource != PODS && *it.key().namespace == *namespace)
-            .collect();
-        revisions.order_by_key(age);
-        for revision in revisions {
-            former.extend(Self::of_template(revision, workload.to_owned()));
-        }
-
-        former.push(Self::new("", &Value::Null, self.workload.clone()));
-        // During a rollout, the workload's current template is newer than this pod's. Its owner is
-        // not a former one, and the old pods must not be refused because the new ones have written
-        // data.
-        let current = object.and_then(|it| Self::of_workload(view, it));
-        former.retain(|owner| owner != self && Some(owner) != current.as_ref());
-        former
-    }
-
     /// `pod` is a pod or a template, and `workload` is the scope of its workload.
     fn new(account: &str, pod: &Value, workload: Option<String>) -> Self {
         let account = if account.is_empty() {
@@ -291,8 +227,26 @@ impl Owner {
         Self {
             account: account.to_owned(),
             scope: scope.chars().map(plain).take(CHARS_MAX).collect(),
+            is_chosen: chosen.is_some()
+                || account != "default"
+                || is_separate_program(pod, workload.as_deref()),
             workload,
         }
+    }
+}
+
+/// Returns whether `coracle run`, `coracle dev` or a Compose file has defined the pod's workload.
+/// Each of those is a program of its own.
+fn is_separate_program(pod: &Value, workload: Option<&str>) -> bool {
+    let labels = &pod["metadata"]["labels"];
+    match labels[MANAGED_BY_LABEL].as_str() {
+        Some(MANAGED_BY_COMPOSE) => true,
+        // A canary that was copied from such a program has its labels, but another name.
+        Some(MANAGED_BY_RUN | MANAGED_BY_DEV) => {
+            let program = labels["app"].as_str();
+            program.is_some_and(|name| workload == Some(&workload_scope("Deployment", name)))
+        }
+        _ => false,
     }
 }
 

@@ -647,6 +647,16 @@ impl Pods {
                     worker.warn(&id, reasons::SERVER_ERRORS, message, context);
                 });
             }
+            RuntimeEvent::StoreRefused { id, message } => {
+                self.with(&id.pod, |worker| {
+                    worker.warn(&id, reasons::STORE_REFUSED, message, context);
+                });
+            }
+            RuntimeEvent::WorkInterrupted { id, message } => {
+                self.with(&id.pod, |worker| {
+                    worker.warn(&id, reasons::WORK_INTERRUPTED, message, context);
+                });
+            }
             RuntimeEvent::ContainerCreated { id, result } => {
                 self.with(&id.pod, |worker| worker.created(&id, result, context));
             }

@@ -80,7 +80,7 @@ impl Pods {
     }
 
     fn bucket(&self, view: &View, uid: &Uid, name: &str) -> Result<Bucket, KeyValueError> {
-        Ok(Bucket::of_pod(view, uid, name)?.in_scope(&self.pod(view, uid)?.owner.scope))
+        Ok(Bucket::of_pod(view, uid, name)?.of_owner(&self.pod(view, uid)?.owner))
     }
 
     /// Serves a pod's call from the replicated store.
@@ -105,7 +105,8 @@ impl Pods {
         }
         let find = |view: &View| {
             let bucket = self.bucket(view, uid, name)?;
-            if matches!(call, KeyValueCall::Open) {
+            // Another bucket may have got its first key since the guest opened this one.
+            if matches!(call, KeyValueCall::Open) || call.is_write() {
                 bucket.check_may_open(view, &self.pod(view, uid)?.owner)?;
             }
             Ok::<_, KeyValueError>(bucket)

@@ -381,6 +381,14 @@ async fn find_route(
         }
         NoWriter::Terminating | NoWriter::Unbound | NoWriter::Unassigned => {}
         NoWriter::Missing => {
+            // Whether a database may be created depends on the others, so the view must have them.
+            let _turn = gateway.creating.lock().await;
+            let caught_up = member.catch_up().await;
+            caught_up.map_err(|status| Setback::Temporary(status.message))?;
+            let view = member.state();
+            if gateway.writer_of(&view, &claim) != Err(NoWriter::Missing) {
+                return Err(Setback::Temporary(reason));
+            }
             let creation = claim.creation(&view)?;
             let failure = member.request(creation).await.failure();
             if let Some(status) = failure.filter(|status| !status.is(Reason::AlreadyExists)) {

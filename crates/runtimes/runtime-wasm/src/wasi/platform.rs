@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{fmt, io, mem};
 
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
+use coracle_api::phrases::WOULD_START_EMPTY;
 use coracle_os::watch;
 use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{
@@ -37,6 +38,8 @@ use crate::wasi::stdio::{Log, Outputs};
 /// The least time between two changes of readiness, because the node writes each into the pod's
 /// status.
 const READINESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The least time between two reports of a refused store, because every request may open it.
+const REFUSAL_INTERVAL: Duration = Duration::from_mins(5);
 
 /// What keeps a container unready, whatever its probes say.
 #[derive(Default)]
@@ -75,6 +78,8 @@ pub(crate) struct Platform {
     has_hit_disk_limit: AtomicBool,
     /// Whether the failure of a replicated volume has already been logged.
     has_lost_volume: AtomicBool,
+    /// When the node was last told that a guest was refused a new store.
+    refusal_reported_at: parking_lot::Mutex<Option<Instant>>,
     /// The permits for syncs of replicated volumes, created on first use.
     pub(crate) volume_syncs: OnceLock<Arc<Semaphore>>,
 }
@@ -88,6 +93,22 @@ impl fmt::Debug for Platform {
 }
 
 impl Platform {
+    /// Reports a store's error if it is the refusal to start empty. A guest may not show its errors,
+    /// and only a change of the workload helps.
+    fn report_refusal(&self, message: &str) {
+        if !message.contains(WOULD_START_EMPTY) {
+            return;
+        }
+        let mut reported_at = self.refusal_reported_at.lock();
+        if reported_at.is_none_or(|at| at.elapsed() >= REFUSAL_INTERVAL) {
+            *reported_at = Some(Instant::now());
+            self.host.event(RuntimeEvent::StoreRefused {
+                id: self.container.clone(),
+                message: message.to_owned(),
+            });
+        }
+    }
+
     /// Creates the shared state for a container, or for one of its components, which shares the
     /// container's `termination`. Fails if an annotation is malformed.
     pub(crate) fn new(
@@ -113,6 +134,7 @@ impl Platform {
             listens: AtomicBool::new(false),
             listeners: parking_lot::Mutex::default(),
             has_hit_disk_limit: AtomicBool::new(false),
+            refusal_reported_at: parking_lot::Mutex::default(),
             has_lost_volume: AtomicBool::new(false),
             volume_syncs: OnceLock::new(),
         })
@@ -371,11 +393,16 @@ impl ContainerHandle {
         }
         let mut span = host_span(span_name(&call)).with("db.namespace", name);
         let host = &self.0.platform.host;
+        let may_create = matches!(call, KeyValueCall::Open) || call.is_write();
         let pending = host.key_value(self.uid(), bucket, call, barrier);
-        if !span.is_active() {
+        if !span.is_active() && !may_create {
             return pending;
         }
+        let platform = Arc::clone(&self.0.platform);
         Box::pin(pending.inspect_err(move |error| {
+            if let KeyValueError::Other(message) = error {
+                platform.report_refusal(message);
+            }
             span.fail(match error {
                 KeyValueError::NoSuchStore => "no_such_store",
                 KeyValueError::AccessDenied => "access_denied",
@@ -414,7 +441,11 @@ impl ContainerHandle {
             StreamDriver::Member
         };
         let host = platform.host.databases()?;
-        Database::open(host, self.uid(), label, account, driver).await
+        let opened = Database::open(host, self.uid(), label, account, driver).await;
+        if let Err(DatabaseError::Unavailable(message)) = &opened {
+            platform.report_refusal(message);
+        }
+        opened
     }
 
     /// Writes a line to the container's log. This waits if an attached client has stopped reading.
