@@ -11,6 +11,8 @@ spec:
     metadata:
       labels:
         app: todo
+      annotations:
+        coracle.dev/key-value-scope: deployment.todo
     spec:
       containers:
       - name: todo

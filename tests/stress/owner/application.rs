@@ -232,6 +232,12 @@ impl Application {
             containers[0]["volumeMounts"][0]["subPathExpr"] = "$(NODE)".into();
         }
         pod["containers"] = containers.into();
+        let mut metadata = json!({"labels": labels});
+        if self.storage == Storage::Database {
+            // Each name is meant to have a database of its own.
+            let scope = format!("deployment.{name}");
+            metadata["annotations"] = json!({"coracle.dev/key-value-scope": scope});
+        }
         let mut items = self.storage_objects(outside);
         items.push(json!({
             "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
@@ -239,7 +245,7 @@ impl Application {
                 "replicas": 1,
                 "strategy": {"type": "Recreate"},
                 "selector": {"matchLabels": labels},
-                "template": {"metadata": {"labels": labels}, "spec": pod},
+                "template": {"metadata": metadata, "spec": pod},
             },
         }));
         items.push(json!({

@@ -29,6 +29,8 @@ pub const DATABASE_PREFIX: &str = "sqlite";
 /// The annotation that records whose database a claim holds, as JSON with the fields
 /// `serviceAccount`, `scope`, `label` and `workload`.
 pub const DATABASE_ORIGIN: &str = "coracle.dev/database-origin";
+/// The label that SpinKube's operator gives the pods of a SpinApp.
+const SPIN_APP_LABEL: &str = "core.spinkube.dev/app-name";
 /// The resources whose objects create pods.
 pub(super) const WORKLOADS: [GroupResource; 7] = [
     DEPLOYMENTS,
@@ -235,8 +237,8 @@ impl Owner {
     }
 }
 
-/// Returns whether `coracle run`, `coracle dev` or a Compose file has defined the pod's workload.
-/// Each of those is a program of its own.
+/// Returns whether `coracle run`, `coracle dev`, a Compose file or a SpinApp has defined the pod's
+/// workload. Each of those is a program of its own.
 fn is_separate_program(pod: &Value, workload: Option<&str>) -> bool {
     let labels = &pod["metadata"]["labels"];
     match labels[MANAGED_BY_LABEL].as_str() {
@@ -246,7 +248,7 @@ fn is_separate_program(pod: &Value, workload: Option<&str>) -> bool {
             let program = labels["app"].as_str();
             program.is_some_and(|name| workload == Some(&workload_scope("Deployment", name)))
         }
-        _ => false,
+        _ => labels[SPIN_APP_LABEL].is_string(),
     }
 }
 
