@@ -656,6 +656,13 @@ pub trait Runtime: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Returns whether a pod is known to be working on a request, which it may do after the client
+    /// has its response and has left.
+    fn is_busy(&self, pod: &Uid) -> bool {
+        let _ = pod;
+        false
+    }
+
     /// Opens a session in a container. See [`Session`] for the guarantees.
     fn session(&self, spec: SessionSpec) -> Opening;
 

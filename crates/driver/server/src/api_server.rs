@@ -400,7 +400,7 @@ impl ApiServer {
                 .into_iter()
                 .flatten()
                 .flatten()
-                .chain(self.data_plane.traffic.report())
+                .chain(self.data_plane.traffic_report())
                 .collect(),
             is_complete,
         )

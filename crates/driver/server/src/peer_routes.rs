@@ -97,7 +97,7 @@ async fn answer(
             }))
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),
-        (Method::GET, "/traffic") => Ok(json(&server.api.data_plane.traffic.report())),
+        (Method::GET, "/traffic") => Ok(json(&server.api.data_plane.traffic_report())),
         (Method::GET, "/volumes") => {
             let host = server.api.volume_host();
             Ok(json(&host.map_or_default(|host| host.statuses())))

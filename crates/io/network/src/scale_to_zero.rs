@@ -9,11 +9,14 @@ use std::sync::Arc;
 
 use coracle_api::ObjectKey;
 use coracle_api::annotations::scale_to_zero::Scaled;
+use coracle_api::resources::{DEPLOYMENTS, SERVICES};
+use coracle_store::View;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::DataPlane;
 use crate::failover::OutageCache;
+use crate::traffic::ServiceTraffic;
 
 mod hold;
 mod index;
@@ -70,6 +73,34 @@ impl Scaler {
     /// again.
     pub fn finish_scale_up(&self, deployment: &ObjectKey) {
         self.state.lock().starting.remove(deployment);
+    }
+}
+
+impl DataPlane {
+    /// Returns this process's traffic to Services. A pod that still works after its last response
+    /// keeps its Services from being idle, as an open connection does.
+    pub fn traffic_report(&self) -> Vec<ServiceTraffic> {
+        let view = self.view();
+        let deployments = view.list(&DEPLOYMENTS, None);
+        let scaled = deployments.filter_map(|deployment| Scaled::of(deployment));
+        for scaled in scaled.filter(|scaled| self.has_busy_pod(&view, scaled)) {
+            for service in view.list(&SERVICES, Some(&scaled.key.namespace)) {
+                if scaled.is_behind(&service.value(None)) {
+                    self.traffic.mark_active(service.key());
+                }
+            }
+        }
+        self.traffic.report()
+    }
+
+    fn has_busy_pod(&self, view: &View, deployment: &Scaled) -> bool {
+        let sets = view.owned_by(&deployment.uid);
+        let set_uids = sets.filter_map(|set| set.metadata().uid.as_ref());
+        set_uids.flat_map(|uid| view.owned_by(uid)).any(|pod| {
+            let runtime = self.pods.runtime(pod.attribute("spec.nodeName"));
+            let found = runtime.zip(pod.metadata().uid.as_ref());
+            found.is_some_and(|(runtime, uid)| runtime.is_busy(uid))
+        })
     }
 }
 

@@ -44,6 +44,16 @@ struct Counters {
     callers: BTreeMap<Option<ObjectKey>, (Instant, u64)>,
 }
 
+impl Counters {
+    fn unused(now: Instant) -> Self {
+        Self {
+            open: 0,
+            closed: now,
+            callers: BTreeMap::new(),
+        }
+    }
+}
+
 /// The use of one Service through one process.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct ServiceTraffic {
@@ -109,11 +119,7 @@ impl Traffic {
         {
             services.retain(|key, counters| counters.open > 0 || view.object(key).is_some());
         }
-        let unused = || Counters {
-            open: 0,
-            closed: now,
-            callers: BTreeMap::new(),
-        };
+        let unused = || Counters::unused(now);
         let Counters { open, callers, .. } = services.entry(service.clone()).or_insert_with(unused);
         *open += 1;
         if callers.len() >= CALLERS_MAX
@@ -131,6 +137,14 @@ impl Traffic {
             traffic: Arc::clone(self),
             service: service.clone(),
         }
+    }
+
+    /// Restarts the idle time of a Service, without counting a connection.
+    pub(crate) fn mark_active(&self, service: &ObjectKey) {
+        let now = Instant::now();
+        let mut services = self.connections.lock();
+        let unused = || Counters::unused(now);
+        services.entry(service.clone()).or_insert_with(unused).closed = now;
     }
 
     /// The Services that clients have called since the process started.

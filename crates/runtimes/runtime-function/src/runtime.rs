@@ -686,6 +686,10 @@ impl Runtime for FunctionRuntime {
         self.other_of(pod)?.responder(spec)
     }
 
+    fn is_busy(&self, pod: &Uid) -> bool {
+        self.other_of(pod).is_some_and(|other| other.is_busy(pod))
+    }
+
     fn session(&self, spec: SessionSpec) -> Opening {
         match self.other_of(&spec.pod) {
             Some(other) => other.session(spec),

@@ -771,6 +771,13 @@ impl Runtime for WasmRuntime {
         Some(self.enter(spec, Arrival::Request)?.into_responder())
     }
 
+    fn is_busy(&self, pod: &Uid) -> bool {
+        let containers = self.running.in_pod(pod);
+        containers
+            .iter()
+            .any(|it| !it.container.account.busy_instances.is_empty())
+    }
+
     fn pause(&self, pod: &Uid) -> Pausing {
         let containers = self.running.in_pod(pod);
         Gate::pause(

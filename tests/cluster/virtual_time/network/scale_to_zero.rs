@@ -92,3 +92,27 @@ async fn a_deployment_without_a_service_keeps_running_and_a_new_leader_takes_ove
     assert_eq!(replicas_after(&cluster, 20).await, 0);
     cluster.shutdown().await.unwrap();
 }
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn a_task_after_the_response_keeps_a_deployment_running() {
+    let builder = virtual_cluster().nodes(1);
+    let builder = builder.image("example.com/service:1", wasi3("service"));
+    let cluster = builder.start().await.unwrap();
+    let mut web: Value = serde_json::from_str(&web("10s", "")).unwrap();
+    let container = json!({"name": "main", "image": "example.com/service:1", "ports": [{"containerPort": 7000}]});
+    let template = &mut web["spec"]["template"];
+    template["spec"]["containers"] = json!([container]);
+    // This instance stays when it is idle.
+    template["metadata"]["annotations"] = json!({"coracle.dev/instances": "shared"});
+    expose(&cluster, "TCP").await;
+    cluster.apply(&web.to_string()).await.unwrap();
+
+    let request = http::Request::get("http://web/sleep-later?120").body(String::new());
+    let response = cluster.http_client().fetch(request.unwrap()).await.unwrap();
+    assert_eq!(response.status(), 200);
+    assert_eq!(replicas_after(&cluster, 115).await, 2);
+    assert_eq!(replicas_after(&cluster, 30).await, 0);
+    assert!(!has_event(&cluster, "WorkInterrupted").await);
+    cluster.shutdown().await.unwrap();
+}

@@ -354,6 +354,10 @@ impl Runtime for Runtimes {
         self.of_pod(pod).kernel_address(pod)
     }
 
+    fn is_busy(&self, pod: &Uid) -> bool {
+        self.wasm.is_busy(pod)
+    }
+
     fn session(&self, spec: SessionSpec) -> Opening {
         if self.known.guests.has(&spec.pod, &spec.container) {
             return self.wasm.session(spec);

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use coracle_runtime::budget::{Bucket, Owner};
 use coracle_runtime::{Gate, Limits, MemoryLimitError, Usage};
 use parking_lot::Mutex;
+use tokio_util::task::TaskTracker;
 
 use self::quota::Quota;
 use crate::cpu::priority;
@@ -88,6 +89,9 @@ pub(crate) struct Account {
     pub(crate) weight: AtomicU64,
     requests: AtomicU64,
     traps: AtomicU64,
+    /// Has a token for each instance of an HTTP service that is not idle. An instance may go on
+    /// working after its last response.
+    pub(crate) busy_instances: TaskTracker,
     /// When the node was last told of a trap.
     trap_reported_at: Mutex<Option<Instant>>,
     /// Whether a trap in the guest's own code is among those counted.
@@ -135,6 +139,7 @@ impl Account {
             weight: AtomicU64::default(),
             requests: AtomicU64::default(),
             traps: AtomicU64::default(),
+            busy_instances: TaskTracker::new(),
             trap_reported_at: Mutex::default(),
             has_own_trap: AtomicBool::new(false),
             clock_lead: AtomicU64::new(0),

@@ -51,6 +51,7 @@ use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use wasmtime::component::Accessor;
 use wasmtime::{AsContextMut as _, Store};
 use wasmtime_wasi_http::p3::bindings::http::types::ErrorCode;
@@ -671,12 +672,14 @@ impl Drop for WorkerGuard {
     }
 }
 
-/// Creates an instance, and has it handle `first` and further requests until it exits.
+/// Creates an instance, and has it handle `first` and further requests until it exits. It holds a
+/// token like `busy` whenever it has a request or a task.
 pub(crate) async fn work(
     mut store: Store<Guest>,
     service: &ServicePre<Guest>,
     worker: &Arc<Worker>,
     first: Job,
+    busy: TaskTrackerToken,
     dispatcher: &Dispatcher,
     sizes: &dyn Sizes,
 ) -> wasmtime::Result<()> {
@@ -690,7 +693,7 @@ pub(crate) async fn work(
     let mut failing = FailureGuard(Some(worker));
     let worked = store
         .run_concurrent(async |accessor| {
-            let requests = handle_requests(accessor, &service, worker, first, dispatcher, sizes);
+            let requests = handle_requests(accessor, &service, worker, first, busy, dispatcher, sizes);
             handles::charging(accessor, requests).await
         })
         .await;
@@ -724,6 +727,7 @@ async fn handle_requests(
     service: &Service,
     worker: &Arc<Worker>,
     first: Job,
+    busy: TaskTrackerToken,
     dispatcher: &Dispatcher,
     sizes: &dyn Sizes,
 ) -> wasmtime::Result<()> {
@@ -739,6 +743,8 @@ async fn handle_requests(
     // Use one timer for the instance's whole life, and recheck the deadline when it fires.
     let mut timer = pin!(tokio::time::sleep(IDLE_MAX));
     let mut idle_since = None;
+    let busy_instances = busy.task_tracker().clone();
+    let mut busy = Some(busy);
     let is_tracing = accessor.with(|mut access| access.data_mut().observer.is_tracing());
     poll_fn(|cx| {
         loop {
@@ -798,6 +804,7 @@ async fn handle_requests(
             if let Some(job) = dispatcher.next(worker, may_take) {
                 slices::begin_request();
                 idle_since = None;
+                busy.get_or_insert_with(|| busy_instances.token());
                 in_flight.push(handle_job(accessor, service, worker, job, first_bytes));
                 continue;
             }
@@ -805,6 +812,7 @@ async fn handle_requests(
                 return Poll::Pending;
             }
             worker.has_responded.store(false, Ordering::Release);
+            busy = None;
             if worker.reuse == InstanceReuse::Shared && !worker.is_closed() {
                 return Poll::Pending;
             }

@@ -314,15 +314,39 @@ impl Service {
         if termination == TerminationRequest::Kill {
             return exit::killed();
         }
-        // Stop accepting connections, then drain. Each connection holds a permit, so acquiring them
-        // all waits for the last one.
         self.release_ports();
         self.phase.send_replace(Phase::Draining);
         tokio::select! {
             biased;
-            _ = self.connections.acquire_many(CONNECTIONS_MAX) => exit::code(0),
-            _ = termination_requested(&self.container, TerminationRequest::Kill) => exit::killed(),
+            () = self.drained() => exit::code(0),
+            _ = termination_requested(&self.container, TerminationRequest::Kill) => {
+                self.report_interrupted_work();
+                exit::killed()
+            }
             exit = self.failed() => exit,
+        }
+    }
+
+    /// Waits for the last connection, and then for what the guests still do after their responses.
+    async fn drained(&self) {
+        // Each connection holds a permit.
+        let _permits = self.connections.acquire_many(CONNECTIONS_MAX).await;
+        let busy_instances = &self.container.account.busy_instances;
+        busy_instances.close();
+        busy_instances.wait().await;
+    }
+
+    fn report_interrupted_work(&self) {
+        let count = self.container.account.busy_instances.len();
+        if count > 0 {
+            let message = format!(
+                "The container was killed while requests, or tasks that they began, were running \
+                 in {count} of its instances. To give them more time, raise \
+                 terminationGracePeriodSeconds"
+            );
+            let id = self.container.id().clone();
+            let event = RuntimeEvent::WorkInterrupted { id, message };
+            self.shared.host.event(event);
         }
     }
 

@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
 /// Longer than anything here takes on any machine, so a test that waits this long has failed.
-const TIMEOUT: Duration = Duration::from_mins(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Lets the tests compile each guest once. Each run starts with an empty directory, because some
 /// tests observe a compilation. Under nextest, a run consists of one process for each test.

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use coracle_runtime::{
     ByteStream, ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, Limits, ProbeAction,
-    ProbeResult, RuntimeCommand, Terminal,
+    ProbeResult, Runtime as _, RuntimeCommand, RuntimeEvent, Terminal,
 };
 use coracle_runtime_wasm::WasmOptions;
 use coracle_test_targets::needs_wasm_targets;
@@ -574,6 +574,45 @@ fn a_client_that_leaves_a_stream_ends_no_task_of_another_request() {
         get(&world, "/count"),
         (200, "request 1 of this instance\n".to_owned())
     );
+}
+
+/// Asks a service to stop while a task waits at the gate after its response.
+fn stopping_with_a_task(world: &World) -> ContainerId {
+    let id = serving(world, Limits::default());
+    assert_eq!(get(world, "/later?gate:5000").0, 200);
+    block_on(world.host.gate_reached());
+    assert!(world.runtime.is_busy(&id.pod));
+    world.send(RuntimeCommand::StopContainer(id.clone()));
+    // The ports close once the service has begun to stop.
+    let began = std::time::Instant::now();
+    while world.open(8080).is_ok() {
+        assert!(began.elapsed() < crate::support::TIMEOUT);
+        std::thread::yield_now();
+    }
+    id
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_stopping_service_waits_for_a_task_that_outlives_its_response() {
+    let world = world();
+    let id = stopping_with_a_task(&world);
+    world.host.open_gate();
+    assert_eq!(world.exit(&id).code, 0);
+    let log = world.log(&id, "stderr");
+    assert!(log.contains("the task of request 1 is done"), "{log}");
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_task_that_the_grace_period_cuts_off_is_reported() {
+    let world = world();
+    let id = stopping_with_a_task(&world);
+    world.send(RuntimeCommand::KillContainer(id.clone()));
+    assert_eq!(world.exit(&id).code, 137);
+    world.host.wait("WorkInterrupted", |event| {
+        matches!(event, RuntimeEvent::WorkInterrupted { .. }).then_some(())
+    });
 }
 
 #[needs_wasm_targets]

@@ -9,6 +9,7 @@ use coracle_http::heads::size_of_head;
 use coracle_telemetry::{Parent, in_trace};
 use http::{Request, Response, StatusCode};
 use tokio::sync::oneshot;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use wasmtime::component::Instance;
 use wasmtime_wasi_http::p2::bindings::Proxy;
 use wasmtime_wasi_http::p2::bindings::http::types::{ErrorCode, Scheme};
@@ -142,6 +143,7 @@ impl Service {
         let has_finished = starts_here && is_open && guest.run_on_caller().is_some();
         if !has_finished {
             let progress = Arc::clone(&outcome.progress);
+            let guest = self.container.account.busy_instances.track_future(guest);
             self.supervise(guest, async move { progress.abandoned().await });
         }
         let head = outcome.head(&mut receiver).await;
@@ -265,13 +267,14 @@ impl Service {
     fn start_worker(self: &Arc<Self>, admitted: Admitted, worker: Arc<Worker>, first: reuse::Job) {
         let service = Arc::clone(self);
         let own = Arc::clone(&worker);
+        let busy = self.container.account.busy_instances.token();
         let guest = async move {
             let Admitted { start, slot } = admitted;
             let Start::New(new) = start else {
                 unreachable!("the instances of a WASI 0.3 service never return to the pool")
             };
             // The instance sets the parent for each request that it takes.
-            let work = in_trace(None, panics::caught(service.work(&new, &own, first)));
+            let work = in_trace(None, panics::caught(service.work(&new, &own, first, busy)));
             if let Err(error) = work.await {
                 service.broken(error);
             }
@@ -301,11 +304,13 @@ impl Service {
         new: &NewInstance,
         worker: &Arc<Worker>,
         first: reuse::Job,
+        busy: TaskTrackerToken,
     ) -> wasmtime::Result<()> {
         let Some(program::Handler::Wasi3(handler)) = new.code.handler() else {
             wasmtime::bail!("the program has no handler of WASI 0.3")
         };
-        reuse::work(new.store()?, handler, worker, first, &self.dispatcher, self).await
+        let store = new.store()?;
+        reuse::work(store, handler, worker, first, busy, &self.dispatcher, self).await
     }
 }
 

@@ -65,6 +65,10 @@ impl wasip3::exports::http::handler::Guest for Service {
                 wait_for(number * SECOND).await;
                 count()
             }
+            "/sleep-later" => {
+                wit_bindgen::spawn_local(wait_for(number * SECOND));
+                count()
+            }
             "/drip" => {
                 let (mut to, body) = wit_stream::new();
                 wit_bindgen::spawn_local(async move {
