@@ -17,7 +17,7 @@ pub(crate) use everyday::{Status, Why};
 pub(crate) use manifests::{ComposeOptions, Files};
 pub(crate) use snapshot::{BackupKey, Backups, Existing, SnapshotCommand};
 pub(crate) use volume::{Claim, Volume, VolumeExport, VolumePurge, VolumeRestore};
-pub(crate) use workload::WorkloadOptions;
+pub(crate) use workload::{Removals, Setting, Variable, WorkloadOptions};
 
 /// The option `--namespace` of a command that works in one namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, ClapArgs)]
@@ -75,6 +75,8 @@ pub(crate) enum ParseError {
     Effect,
     #[error("expected NAME=VALUE")]
     Variable,
+    #[error("expected a setting such as memory, host, env=NAME or secret=NAME")]
+    Setting,
     #[error("expected NAME=FILE")]
     ImageFile,
     #[error("expected two images as OLD=NEW")]

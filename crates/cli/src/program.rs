@@ -1,9 +1,10 @@
 //! A program that runs without a manifest, for `run`, `dev` and `delete`: its image, its objects,
-//! its ports and its volumes.
+//! its ports, its volumes, and the settings that it keeps from run to run.
 
 pub(crate) mod images;
 pub(crate) mod objects;
 pub(crate) mod ports;
+pub(crate) mod settings;
 pub(crate) mod volumes;
 pub(crate) mod workload;
 

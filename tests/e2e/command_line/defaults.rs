@@ -11,7 +11,9 @@ tests! {
     a_member_has_no_join_token_in_its_arguments: [],
     commands_find_the_context_in_a_later_file_of_the_list: [],
     a_job_has_the_data_of_the_program_with_its_name: [],
-    running_again_neither_publishes_nor_unmounts_unless_asked: [],
+    running_again_changes_only_what_it_names: [],
+    each_setting_of_an_earlier_run_can_be_removed: [],
+    running_again_keeps_what_was_patched: [],
     a_host_opens_no_node_port_but_keeps_that_of_an_earlier_run: [],
     a_new_claim_is_replicated_and_an_existing_one_keeps_its_class: [],
     a_tag_that_is_pushed_again_rolls_out: [Registry],
@@ -72,28 +74,93 @@ fn a_job_has_the_data_of_the_program_with_its_name() {
     selected.ok();
 }
 
-fn running_again_neither_publishes_nor_unmounts_unless_asked() {
-    const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/web";
-    let cluster = Cluster::up();
-    let run = |options: &str| coracle(&cluster, &format!("{WEB} {options}"));
-    run("--internal --volume /data").ok();
-    let before = cluster.get(DEPLOYMENT)["spec"].clone();
-    for (options, advice) in [
-        ("--volume /data", "--publish"),
-        ("--internal", "--unmount"),
-        ("--internal --volume /other", "--unmount"),
-    ] {
-        let error = run(options).fails();
-        assert!(error.contains(advice), "{error}");
-    }
-    assert_eq!(cluster.get(DEPLOYMENT)["spec"], before);
-    assert_eq!(node_port(&cluster), None);
+const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/idle";
 
-    run("--internal --volume /data/").ok();
-    run("--publish --unmount").ok();
+/// Starts a cluster with the Secrets `login` and `tls`, and writes the program `idle.wat`.
+fn with_idle_program() -> Cluster {
+    let cluster = Cluster::up();
+    cluster.write("idle.wat", &Guest::new().sleep(1_000).forever().wat());
+    for secret in ["secret/login", "secret/tls"] {
+        cluster.create(secret, json!({"stringData": {"PASSWORD": "tulip"}}));
+    }
+    cluster
+}
+
+fn idle_container(cluster: &Cluster) -> Value {
+    cluster.get(DEPLOYMENT)["spec"]["template"]["spec"]["containers"][0].take()
+}
+
+const IDLE_SETTINGS: &str = "--no-service --secret tls:/tls --secret login -e MODE=$(private)
+    -e EMPTY= --memory 64Mi --cpu 0.5 --fuel 10G --volume /data -- --require-login $1";
+
+fn running_again_changes_only_what_it_names() {
+    let cluster = with_idle_program();
+    let run = |options: &str| coracle(&cluster, &format!("run idle.wat {options}")).ok();
+    run(IDLE_SETTINGS);
+    let template = || cluster.get(DEPLOYMENT)["spec"]["template"].take();
+    let first = template();
+    run("--replicas 2");
+    assert_eq!(template(), first);
+
+    let mut expected = idle_container(&cluster);
+    expected["env"][0]["value"] = "public".into();
+    expected["resources"]["limits"]["memory"] = "32Mi".into();
+    let mounts = expected["volumeMounts"].as_array_mut().unwrap();
+    mounts.push(json!({"name": "data-1", "mountPath": "/more"}));
+    run("-e MODE=public --memory 32Mi --volume /more");
+    assert_eq!(idle_container(&cluster), expected);
+    assert_eq!(cluster.names("pvc").len(), 2);
+    let again = run("");
+    assert!(again.contains("deployment.apps/idle unchanged"), "{again}");
+
+    coracle(&cluster, &format!("{WEB} --internal")).ok();
+    for options in ["", "--replicas 2"] {
+        coracle(&cluster, &format!("run coracle.dev/examples/web:v1 {options}")).ok();
+        assert_eq!(node_port(&cluster), None);
+    }
+    coracle(&cluster, &format!("{WEB} --publish")).ok();
     assert!(node_port(&cluster).is_some());
-    let pod = &cluster.get(DEPLOYMENT)["spec"]["template"]["spec"];
-    assert_eq!(pod["volumes"], Value::Null);
+}
+
+fn each_setting_of_an_earlier_run_can_be_removed() {
+    let cluster = with_idle_program();
+    let run = |options: &str| coracle(&cluster, &format!("run idle.wat {options}"));
+    run("--no-service").ok();
+    let plain = idle_container(&cluster);
+    run(IDLE_SETTINGS).ok();
+    assert!(run("--unset secret=logn").fails().contains("no Secret logn"));
+
+    run("--unset secret=login --unset env=EMPTY").ok();
+    let container = idle_container(&cluster);
+    assert_eq!(container["envFrom"], Value::Null);
+    assert_eq!(container["env"].as_array().unwrap().len(), 1);
+    assert_eq!(container["volumeMounts"][0]["mountPath"], "/tls");
+
+    let rest = ["args", "env", "secret", "volume", "memory", "cpu", "fuel"];
+    run(&rest.map(|it| format!("--unset {it}")).join(" ")).ok();
+    assert_eq!(idle_container(&cluster), plain);
+
+    run(&format!("--replicas 2 {IDLE_SETTINGS}")).ok();
+    run("--reset --no-service").ok();
+    assert_eq!(idle_container(&cluster), plain);
+    assert_eq!(cluster.get(DEPLOYMENT)["spec"]["replicas"], 1);
+    assert_eq!(cluster.names("pvc").len(), 1);
+}
+
+fn running_again_keeps_what_was_patched() {
+    let cluster = with_idle_program();
+    let run = |options: &str| coracle(&cluster, &format!("run idle.wat {options}"));
+    run("--no-service --secret login").ok();
+    let mut container = idle_container(&cluster);
+    container["env"] = json!([{"name": "A", "value": "1"}, {"name": "B", "value": "$(A)"}]);
+    let sources = container["envFrom"].as_array_mut().unwrap();
+    sources.push(json!({"prefix": "TLS_", "secretRef": {"name": "tls"}}));
+    let template = json!({"spec": {"containers": [container]}});
+    cluster.patch("deployment/idle", json!({"spec": {"template": template}}));
+
+    run("--replicas 2").ok();
+    assert_eq!(idle_container(&cluster), container);
+    assert!(run("--unset env=A").fails().contains("kubectl edit"));
 }
 
 fn a_host_opens_no_node_port_but_keeps_that_of_an_earlier_run() {
@@ -109,6 +176,8 @@ fn a_host_opens_no_node_port_but_keeps_that_of_an_earlier_run() {
     let port = node_port(&cluster).unwrap();
     run("--host web.example.com");
     assert_eq!(node_port(&cluster), Some(port));
+    let again = run("");
+    assert!(again.contains("http://web.example.com:"), "{again}");
 }
 
 fn a_new_claim_is_replicated_and_an_existing_one_keeps_its_class() {

@@ -67,7 +67,7 @@ fn a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images() {
     assert_eq!(ingress["spec"]["rules"][0]["host"], "web.example.com");
 
     fs::write(cluster.path("web.wasm"), web(2)).expect("a file is written");
-    let again = coracle(&format!("run web.wasm {WEB} --publish")).ok();
+    let again = coracle(&format!("run web.wasm {WEB} --publish --unset host")).ok();
     assert!(
         again.contains("ingress.networking.k8s.io/web deleted"),
         "{again}"

@@ -6,8 +6,7 @@ use coracle_api::Quantity;
 use super::{NamespaceOption, ParseError, bytes};
 
 /// How `run` and `dev` run a program.
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
-#[derive(Debug, Default, PartialEq, Args)]
+#[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct WorkloadOptions {
     /// Arguments to pass to the program
     #[arg(last = true)]
@@ -23,7 +22,7 @@ pub(crate) struct WorkloadOptions {
     #[arg(long, conflicts_with = "no_service")]
     pub(crate) internal: bool,
     /// Open a port on every machine, even beside --host, for an image without --port, or for a
-    /// Service that has been internal
+    /// Service that is internal
     #[arg(long, conflicts_with_all = ["no_service", "internal"])]
     pub(crate) publish: bool,
     /// Do not create a Service or a probe, for a program that listens on no port
@@ -62,9 +61,6 @@ pub(crate) struct WorkloadOptions {
     /// Keep the files in this directory of the program on a PersistentVolumeClaim
     #[arg(long, value_name = "DIR")]
     pub(crate) volume: Option<String>,
-    /// Let the program start without a claim that it has mounted so far. The claim keeps its files
-    #[arg(long)]
-    pub(crate) unmount: bool,
     /// The size that each claim requests. Defaults to the current size, or 1Gi
     #[arg(long, value_name = "SIZE", value_parser = size)]
     pub(crate) volume_size: Option<String>,
@@ -73,6 +69,59 @@ pub(crate) struct WorkloadOptions {
     pub(crate) volume_class: Option<String>,
     #[command(flatten)]
     pub(crate) namespace: NamespaceOption,
+}
+
+/// Which of a program's settings a run removes. It keeps the others.
+#[derive(Debug, Default, PartialEq, Args)]
+pub(crate) struct Removals {
+    /// Remove a setting of an earlier run: args, env, env=NAME, secret, secret=NAME, volume, host,
+    /// port, no-service, memory, cpu, fuel, initialize or instances. Can be repeated
+    #[arg(long, value_name = "SETTING", value_parser = setting)]
+    pub(crate) unset: Vec<Setting>,
+    /// Keep no setting of an earlier run. Claims keep their files, and an internal Service stays so
+    #[arg(long, conflicts_with = "unset")]
+    pub(crate) reset: bool,
+}
+
+/// The value of `--unset`.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Setting {
+    Arguments,
+    /// One variable, or all.
+    Env(Option<String>),
+    /// One Secret, or all.
+    Secret(Option<String>),
+    Volume,
+    Host,
+    Port,
+    NoService,
+    Memory,
+    Cpu,
+    Fuel,
+    Initialize,
+    Instances,
+}
+
+fn setting(text: &str) -> Result<Setting, ParseError> {
+    let (kind, name) = match text.split_once('=') {
+        Some((kind, name)) => (kind, Some(name.to_owned())),
+        None => (text, None),
+    };
+    Ok(match (kind, name) {
+        ("env", name) => Setting::Env(name),
+        ("secret", name) => Setting::Secret(name),
+        ("args", None) => Setting::Arguments,
+        ("volume", None) => Setting::Volume,
+        ("host", None) => Setting::Host,
+        ("port", None) => Setting::Port,
+        ("no-service", None) => Setting::NoService,
+        ("memory", None) => Setting::Memory,
+        ("cpu", None) => Setting::Cpu,
+        ("fuel", None) => Setting::Fuel,
+        ("initialize", None) => Setting::Initialize,
+        ("instances", None) => Setting::Instances,
+        _ => return Err(ParseError::Setting),
+    })
 }
 
 /// An environment variable.

@@ -13,7 +13,7 @@ use clap::Args;
 use coracle_api::well_known::NAMESPACE_IMAGE_HOST;
 use coracle_compose::main_container;
 
-use crate::args::{ClusterSelector, Output, WorkloadOptions};
+use crate::args::{ClusterSelector, Output, Removals, WorkloadOptions};
 use crate::background;
 use crate::connection::{self, Connection, Selected};
 use crate::docker::{self, LocalImage, digest};
@@ -31,16 +31,18 @@ pub(crate) struct Run {
     #[arg(value_name = "FILE|IMAGE")]
     pub(crate) source: String,
     /// Run the program once as a Job, print its output, and exit with its exit code
-    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal", "publish", "unmount", "initialize", "instances"])]
+    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal", "publish", "unset", "reset", "initialize", "instances"])]
     pub(crate) job: bool,
     /// Take the name as that of an applied Compose service, and run the command after `--` once,
     /// with that service's image, variables, volumes and networks
-    #[arg(long, requires = "arguments")]
+    #[arg(long, requires = "arguments", conflicts_with_all = ["unset", "reset"])]
     pub(crate) service: bool,
     #[command(flatten)]
     pub(crate) workload: WorkloadOptions,
-    /// Print the manifest instead of applying it
-    #[arg(short, long, value_name = "FORMAT")]
+    #[command(flatten)]
+    pub(crate) removals: Removals,
+    /// Print the manifest of a first run instead of applying it
+    #[arg(short, long, value_name = "FORMAT", conflicts_with = "unset")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
@@ -98,6 +100,16 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
     let show = if run.job { note } else { print_line };
     let connection = running_cluster(&run.selector, show).await?;
     connection.check_is_current().await?;
+    let options;
+    if !run.job {
+        let existing = workload.existing(&connection).await?;
+        options = run.removals.complete(&run.workload, &existing)?;
+        if let Some(program) = &program {
+            program.check_mounts(&options)?;
+        }
+        workload = Workload::new(&options, &namespace, Manager::Run, workload.name)?;
+        workload.keeps_mounts = run.removals.keep_mounts();
+    }
     let mut image = run.source.clone();
     let program = match program {
         Some(program) => Some(program),
@@ -112,6 +124,10 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
     workload
         .deploy(&connection, &image, program.as_ref())
         .await?;
+    if !run.removals.unset.is_empty() {
+        let applied = workload.existing(&connection).await?;
+        run.removals.check_done(workload.options, &applied)?;
+    }
     let failure = workload.until_ready(&connection).await?;
     if let Some(explanation) = &failure {
         crate::explanation::print(explanation);

@@ -130,7 +130,7 @@ impl Program {
         let file = self.file.display();
         ensure!(
             options.volume.is_none(),
-            "{file} runs as a Spin application, which sees only its own files; remove --volume"
+            "{file} runs as a Spin application, which sees only its own files; remove --volume, or pass --unset volume"
         );
         ensure!(
             !options.secret.iter().any(|secret| secret.contains(':')),

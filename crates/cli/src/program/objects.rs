@@ -3,10 +3,12 @@
 use coracle_api::annotations::calls::INSTANCES;
 use coracle_api::annotations::initialize::INITIALIZE;
 use coracle_api::annotations::outgoing::{KEY_VALUE_SCOPE, KEY_VALUE_SERVER};
+use coracle_api::json::items;
 use coracle_api::storage::REPLICATED_CLASS;
 use coracle_api::typed::{self, PersistentVolumeClaim};
 use coracle_api::workload::pod::{FUEL, escape_references};
 use coracle_compose::image_volumes::fill;
+use coracle_compose::main_container;
 use serde_json::{Value, json};
 
 use super::images::is_in;
@@ -16,6 +18,9 @@ use super::workload::{CLAIM, Existing, MANAGED_BY, Manager, Workload};
 const REVISION_HISTORY_LIMIT: u32 = 2;
 /// The size that a new claim requests without `--volume-size`.
 const VOLUME_SIZE: &str = "1Gi";
+pub(super) const PORT_NAME: &str = "main";
+/// Precedes the position of `--secret NAME:DIR` among the Secrets in the name of its volume.
+pub(super) const SECRET_VOLUME_PREFIX: &str = "secret-";
 /// How long a finished Job stays, in seconds, if the command was killed before it could delete it.
 pub(crate) const JOB_TTL_SECONDS: u32 = 3600;
 
@@ -27,7 +32,8 @@ impl Workload<'_> {
         if !self.options.no_service {
             objects.push(self.service(existing));
         }
-        objects.extend(self.options.host.as_deref().map(|host| self.ingress(host)));
+        let host = self.options.host.as_deref();
+        objects.extend(host.map(|host| self.ingress(host, existing)));
         objects
     }
 
@@ -50,7 +56,7 @@ impl Workload<'_> {
         let mut pod = self.pod_spec(image, existing);
         if !options.no_service {
             let container = &mut pod["containers"][0];
-            container["ports"] = json!([{"name": "main", "containerPort": self.port}]);
+            container["ports"] = json!([{"name": PORT_NAME, "containerPort": self.port}]);
             container["readinessProbe"] =
                 json!({"tcpSocket": {"port": self.port}, "periodSeconds": 2});
             if self.is_built_container {
@@ -103,7 +109,7 @@ impl Workload<'_> {
     pub(crate) fn service(&self, existing: &Existing) -> Value {
         let is_published = self.is_published(existing);
         // Target the port by name, so that old pods keep serving while a new port rolls out.
-        let mut port = json!({"port": self.port, "targetPort": "main"});
+        let mut port = json!({"port": self.port, "targetPort": PORT_NAME});
         if let Some(node_port) = self.node_port
             && is_published
         {
@@ -118,10 +124,14 @@ impl Workload<'_> {
         self.object("v1", "Service", spec)
     }
 
-    pub(crate) fn ingress(&self, host: &str) -> Value {
+    fn ingress(&self, host: &str, existing: &Existing) -> Value {
         let service = json!({"name": self.name, "port": {"number": self.port}});
         let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": service}});
-        let spec = json!({"rules": [{"host": host, "http": {"paths": [path]}}]});
+        // An apply replaces the whole list, including the rules that the user has added.
+        let added = items(&existing.get("Ingress")["spec"], "rules").iter().skip(1);
+        let mut rules = vec![json!({"host": host, "http": {"paths": [path]}})];
+        rules.extend(added.cloned());
+        let spec = json!({"rules": rules});
         self.object("networking.k8s.io/v1", "Ingress", spec)
     }
 
@@ -163,9 +173,13 @@ impl Workload<'_> {
                 sources.push(json!({"secretRef": {"name": secret}}));
                 continue;
             };
-            let name = format!("secret-{index}");
+            let name = format!("{SECRET_VOLUME_PREFIX}{index}");
             mounts.push(json!({"name": name, "mountPath": directory, "readOnly": true}));
             volumes.push(json!({"name": name, "secret": {"secretName": secret}}));
+        }
+
+        if !self.is_job {
+            sources = with_added_sources(sources, existing);
         }
 
         let mut container = json!({"name": self.name, "image": image});
@@ -249,6 +263,21 @@ pub(crate) fn share_data(template: &mut Value, workload: &Value, default_scope: 
             template["metadata"]["annotations"][name] = value.into();
         }
     }
+}
+
+/// Returns the Secret of an entry of `envFrom`, if `--secret NAME` would write that entry.
+pub(super) fn whole_secret(source: &Value) -> Option<&str> {
+    let name = source["secretRef"]["name"].as_str()?;
+    (*source == json!({"secretRef": {"name": name}})).then_some(name)
+}
+
+/// Adds the entries of `envFrom` that the user has written, because an apply replaces the list.
+fn with_added_sources(secrets: Vec<Value>, existing: &Existing) -> Vec<Value> {
+    let current = items(main_container(existing.get("Deployment")).json(), "envFrom");
+    let mut sources = current.to_vec();
+    sources.retain(|source| whole_secret(source).is_none() || secrets.contains(source));
+    sources.extend(secrets.into_iter().filter(|it| !current.contains(it)));
+    sources
 }
 
 /// Sets a field to a list, unless the list is empty.

@@ -1,6 +1,6 @@
 //! The node port of a program's Service.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use coracle_api::typed::Service;
 use http::Method;
 use serde_json::json;
@@ -14,8 +14,8 @@ use crate::object::Object;
 const ALTERNATIVES_MAX: u16 = 32;
 
 impl Workload<'_> {
-    /// Decides whether the Service has a node port. One that it has stays, because clients may use
-    /// it, unless the program gets its first Ingress.
+    /// Decides whether the Service has a node port. An existing Service stays as it is, unless an
+    /// option says otherwise or the program gets its first Ingress.
     pub(crate) fn is_published(&self, existing: &Existing) -> bool {
         let options = self.options;
         if options.no_service || options.internal {
@@ -28,21 +28,12 @@ impl Workload<'_> {
         if options.host.is_some() {
             return existing.has_node_port() && !existing.get("Ingress").is_null();
         }
+        if !existing.get("Service").is_null() {
+            return existing.has_node_port();
+        }
         // Only this machine reaches the temporary cluster of `dev`, which chooses the node port.
         let is_requested = options.port.is_some() || self.node_port.is_some();
-        !self.is_container || is_requested || existing.has_node_port()
-    }
-
-    /// Fails if a forgotten option would open an internal Service to the network.
-    pub(crate) fn check_stays_internal(&self, existing: &Existing) -> Result<()> {
-        let is_internal = !existing.get("Service").is_null() && !existing.has_node_port();
-        ensure!(
-            !is_internal || self.options.publish || !self.is_published(existing),
-            "{} is internal, and would get a port on every machine; nothing was changed\n\
-             Pass --internal to keep it inside the cluster, or --publish to open the port",
-            self.name
-        );
-        Ok(())
+        !self.is_container || is_requested
     }
 
     /// Moves a new Service to the next node port until the member can open it. The API server

@@ -60,21 +60,24 @@ impl Workload<'_> {
 
     /// A directory keeps its claim when `--volume` begins or ceases to name it.
     pub(crate) fn claim_mounts(&self, existing: &Existing) -> Vec<ClaimMount> {
+        let mut current = current_mounts(existing);
+        let is_own = |claim: &str| Manager::of(existing.claim(claim)) == Some(self.manager);
+        current.retain(|mount| self.keeps_mounts && is_own(&mount.claim));
         let mut mounts = Vec::new();
         if let Some(directory) = &self.options.volume {
             let path = mount_path(directory);
             let implicit = claim_name(&self.name, &path);
-            let kept = existing.claims.contains_key(&implicit).then_some(implicit);
-            let earlier = mounted_claim(existing, &path).or(kept);
+            let is_name_taken = current.iter().any(|mount| mount.claim == self.name);
+            let other = (is_name_taken || existing.claims.contains_key(&implicit)).then_some(implicit);
+            let claim = mounted_claim(existing, &path).or(other);
             mounts.push(ClaimMount {
-                claim: earlier.unwrap_or_else(|| self.name.clone()),
+                claim: claim.unwrap_or_else(|| self.name.clone()),
                 directory: directory.clone(),
                 is_filled: false,
             });
         }
-        let Some(volumes) = &self.image_volumes else {
-            return mounts;
-        };
+        let unknown = ImageVolumes::default();
+        let volumes = self.image_volumes.as_ref().unwrap_or(&unknown);
         for directory in &volumes.directories {
             let is_free = |claim: &String| mounts.iter().all(|mount| mount.claim != *claim);
             let earlier = mounted_claim(existing, directory).filter(is_free);
@@ -84,7 +87,14 @@ impl Workload<'_> {
                 is_filled: volumes.copied.contains(directory),
             });
         }
-        mounts
+        // The current mounts stay, and in their order, which the names of the volumes follow.
+        let take = |old: ClaimMount| {
+            let position = mounts.iter().position(|new| new.claim == old.claim);
+            position.map_or(old, |position| mounts.remove(position))
+        };
+        let mut all: Vec<ClaimMount> = current.into_iter().map(take).collect();
+        all.append(&mut mounts);
+        all
     }
 
     /// Fails if the claims would not work as the user expects, and names those for the image.
@@ -101,7 +111,13 @@ impl Workload<'_> {
         for mount in &mounts {
             self.check_options_fit(&mount.claim, existing)?;
         }
-        let is_implicit = |mount: &&ClaimMount| options.volume.as_ref() != Some(&mount.directory);
+        let is_shared_already = |mount: &ClaimMount| {
+            existing.replicas() > Some(1) && mounted_claim(existing, &mount.directory).is_some()
+        };
+        let of_image = self.image_volumes.iter().flat_map(|it| &it.directories);
+        let is_implicit = |mount: &&ClaimMount| {
+            of_image.clone().any(|it| *it == mount.directory) && !is_shared_already(mount)
+        };
         for ClaimMount {
             claim, directory, ..
         } in mounts.iter().filter(is_implicit)
@@ -115,31 +131,6 @@ impl Workload<'_> {
             note(&format!(
                 "The claim {claim} keeps the image's volume {directory}."
             ));
-        }
-        Ok(())
-    }
-
-    /// Fails if a forgotten option would start the program on an empty directory.
-    pub(crate) fn check_stays_mounted(&self, existing: &Existing) -> Result<()> {
-        // The versions of `dev` all have the same options, and it must be able to go back to any.
-        if self.options.unmount || self.manager == Manager::Dev {
-            return Ok(());
-        }
-        let mounts = self.claim_mounts(existing);
-        for current in main_container(existing.get("Deployment")).volume_mounts() {
-            let path = mount_path(current.mount_path());
-            let is_own = |claim: &String| Manager::of(existing.claim(claim)) == Some(self.manager);
-            let Some(claim) = mounted_claim(existing, &path).filter(is_own) else {
-                continue;
-            };
-            let stays =
-                |mount: &ClaimMount| mount.claim == claim && mount_path(&mount.directory) == path;
-            ensure!(
-                mounts.iter().any(stays),
-                "{} keeps the files of {path} on the claim {claim}, and would start without them; nothing was changed\n\
-                 Pass --volume {path} to keep them there, or --unmount if that is intended",
-                self.name
-            );
         }
         Ok(())
     }
@@ -174,16 +165,25 @@ impl Workload<'_> {
     }
 }
 
+/// Returns where the current Deployment mounts the program's claims.
+pub(super) fn current_mounts(existing: &Existing) -> Vec<ClaimMount> {
+    let deployment = existing.get("Deployment");
+    let mounts = main_container(deployment).volume_mounts().filter_map(|mount| {
+        let mut volumes = PodSpec(pod_of(deployment)).volumes();
+        let volume = volumes.find(|volume| volume.name() == mount.name())?;
+        let claim = volume.persistent_volume_claim().claim_name();
+        existing.claims.contains_key(claim).then(|| ClaimMount {
+            claim: claim.to_owned(),
+            directory: mount.mount_path().to_owned(),
+            is_filled: false,
+        })
+    });
+    mounts.collect()
+}
+
 /// Returns the program's claim that the current Deployment mounts at a path.
 fn mounted_claim(existing: &Existing, path: &str) -> Option<String> {
-    let deployment = existing.get("Deployment");
-    let mut mounts = main_container(deployment).volume_mounts();
-    let mount = mounts.find(|mount| mount_path(mount.mount_path()) == path)?;
-    let mut volumes = PodSpec(pod_of(deployment)).volumes();
-    let volume = volumes.find(|volume| volume.name() == mount.name())?;
-    let claim = volume.persistent_volume_claim().claim_name();
-    existing
-        .claims
-        .contains_key(claim)
-        .then(|| claim.to_owned())
+    let mut mounts = current_mounts(existing).into_iter();
+    let mount = mounts.find(|mount| mount_path(&mount.directory) == path)?;
+    Some(mount.claim)
 }

@@ -199,6 +199,7 @@ impl Identity<'_> {
 }
 
 /// A program as the command line describes it.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 #[derive(Clone, Debug)]
 pub(crate) struct Workload<'a> {
     pub(crate) options: &'a WorkloadOptions,
@@ -213,6 +214,8 @@ pub(crate) struct Workload<'a> {
     pub(crate) is_container: bool,
     pub(crate) is_built_container: bool,
     pub(crate) is_job: bool,
+    /// Whether the claims that the Deployment mounts stay, even if no option names them.
+    pub(crate) keeps_mounts: bool,
     /// `None` if this machine has not seen the image.
     pub(crate) image_volumes: Option<ImageVolumes>,
     /// The digest of an imported image, whose name stays the same when it is imported again.
@@ -242,6 +245,7 @@ impl<'a> Workload<'a> {
             is_container: false,
             is_built_container: false,
             is_job: false,
+            keeps_mounts: false,
             image_volumes: None,
             digest: None,
         })
@@ -273,7 +277,7 @@ impl<'a> Workload<'a> {
     /// Takes from an image the port and the volumes that the user has not named.
     pub(crate) async fn adapt_to(&mut self, image: &LocalImage) -> Result<()> {
         if self.options.fuel.is_some() {
-            bail!("--fuel applies only to WebAssembly; limit a container with --cpu");
+            bail!("--fuel applies only to WebAssembly; limit a container with --cpu, and remove earlier fuel with --unset fuel");
         }
         self.is_container = true;
         if self.options.port.is_none() && !self.options.no_service {
@@ -313,8 +317,6 @@ impl<'a> Workload<'a> {
         let objects = self.objects(image, &existing);
         self.check_is_ours(&objects, &existing)?;
         self.check_claims(&existing)?;
-        self.check_stays_mounted(&existing)?;
-        self.check_stays_internal(&existing)?;
         let mut unwanted = existing.kinds_of(self.manager);
         unwanted.retain(|kind| {
             objects
