@@ -91,6 +91,12 @@ async fn a_canary_gets_no_database_until_it_says_whose_data_it_wants() {
     }
     let claims = get(&cluster, CLAIMS).await;
     assert_eq!(claims["items"].as_array().unwrap().len(), 1);
+    let canary = "/apis/apps/v1/namespaces/default/deployments/canary";
+    let mut canary = get(&cluster, canary).await;
+    canary["metadata"] = json!({"name": "canary"});
+    let wait = coracle::ApplyOptions::new().wait(TIMEOUT).force(true);
+    let error = cluster.apply_with(canary, &wait).await.unwrap_err();
+    assert!(error.to_string().contains("deployment.shop`"), "{error}");
 
     deploy(&cluster, "canary", in_scope("deployment.shop")).await;
     eventually_async("the canary has the row", TIMEOUT, async || {

@@ -120,14 +120,31 @@ async fn nothing_is_pruned_while_a_workload_keeps_pods_of_an_earlier_version() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ingress_that_cannot_work_gets_a_warning_after_a_wait() {
+async fn an_ingress_that_nobody_serves_fails_a_wait() {
     let ingress = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: front},
         spec: {defaultBackend: {service: {name: absent, port: {number: 80}}}}}";
     let (code, text) = post(&cluster().await, "apply?wait=1m", ingress).await;
     assert!(
-        code == 200 && text.contains("warning: This member serves no Ingresses"),
+        code == 424 && text.contains("not ready: This member serves no Ingresses"),
         "{text}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_without_pods_fails_a_wait_unless_its_deployment_has_no_replicas() {
+    let cluster = cluster().await;
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80}]}}";
+    let (code, text) = post(&cluster, "apply?wait=1m", service).await;
+    assert!(
+        code == 424 && text.contains("not ready: No pod has the labels app=web"),
+        "{text}"
+    );
+
+    let stopped = "{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 0,
+        selector: {matchLabels: {app: web}},
+        template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: web}]}}}}";
+    let (code, text) = post(&cluster, "apply?wait=1m", &file(&[service, stopped])).await;
+    assert_eq!(code, 200, "{text}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,7 @@ tests! {
     a_join_names_the_cluster_that_is_in_its_way: [],
     a_service_creates_no_cluster_when_its_data_and_keys_are_missing: [],
     run_fails_until_its_host_is_served: [],
-    a_wait_warns_of_a_service_that_leads_to_no_pod: [],
+    a_wait_fails_for_a_service_that_leads_to_no_pod: [],
     a_wait_fails_until_a_taken_port_is_free: [],
     a_long_wait_says_what_it_is_waiting_for: [],
     every_member_knows_of_a_port_that_one_of_them_cannot_open: [Members(2)],
@@ -175,7 +175,7 @@ fn run_fails_until_its_host_is_served() {
     assert_has(&status, "ingress/web: The Ingress controller reports");
 }
 
-fn a_wait_warns_of_a_service_that_leads_to_no_pod() {
+fn a_wait_fails_for_a_service_that_leads_to_no_pod() {
     const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web, labels: {app: web}},
         spec: {containers: [{name: web, image: 'coracle.dev/examples/web:v1', ports: [{containerPort: 3000}],
         env: [{name: DB_HOST, value: db}, {name: DB_USER, value: express}, {name: DB_PASSWORD, value: correct-horse}]}]}}";
@@ -185,15 +185,23 @@ fn a_wait_warns_of_a_service_that_leads_to_no_pod() {
             "---\n{POD}\n---\n{{apiVersion: v1, kind: Service, metadata: {{name: web}}, spec: {{{spec}}}}}"
         );
         cluster.write("web.yaml", &manifest);
-        let ran = coracle(&cluster, "apply -f web.yaml --wait");
-        ran.stderr.clone() + &ran.ok()
+        coracle(&cluster, "apply -f web.yaml --wait")
     };
-    let text = apply("selector: {app: web}, ports: [{port: 80, targetPort: 3001}]");
-    assert_has(&text, "sends to port 3001, but its pods declare 3000");
-    let text = apply("selector: {app: wbe}, ports: [{port: 80, targetPort: 3000}]");
-    assert_has(&text, "No pod has the labels app=wbe");
-    let text = apply("selector: {app: web}, ports: [{port: 80, targetPort: 3000}]");
-    assert!(!text.to_lowercase().contains("warning"), "{text}");
+    for (spec, cause) in [
+        (
+            "selector: {app: web}, ports: [{port: 80, targetPort: 3001}]",
+            "sends to port 3001, but its pods declare 3000",
+        ),
+        (
+            "selector: {app: wbe}, ports: [{port: 80, targetPort: 3000}]",
+            "No pod has the labels app=wbe",
+        ),
+    ] {
+        let ran = apply(spec);
+        assert_has(&ran.stdout, cause);
+        ran.fails();
+    }
+    apply("selector: {app: web}, ports: [{port: 80, targetPort: 3000}]").ok();
 }
 
 const NODE_PORT_SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: web},

@@ -98,7 +98,7 @@ fn with_completed_pods(service: Service<'_>) -> Finding {
 }
 
 /// Explains a Service without pods. Its selector is wrong, unless it matches a Deployment that has
-/// scaled to zero, or that a restore has stopped.
+/// no replicas, or that a restore has stopped.
 fn without_pods(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
     let selector = service.spec().selector();
     let is_selected = |deployment: &Value| {
@@ -119,6 +119,7 @@ fn without_pods(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
         let explain = |deployment: Value| {
             Finding::of_unfinished_restore(&deployment)
                 .or_else(|| workload::scaled_to_zero(Workload(&deployment)))
+                .or_else(|| without_replicas(Workload(&deployment)))
         };
         if let Some(finding) = fitting.find_map(explain) {
             return finding;
@@ -132,6 +133,19 @@ fn without_pods(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
         "Compare the selector with the labels of the pods.",
         format!("kubectl get pods{} --show-labels", scope(service.json())),
     )
+}
+
+fn without_replicas(deployment: Workload<'_>) -> Option<Finding> {
+    (deployment.spec().replicas() == Some(0)).then(|| {
+        let name = deployment.metadata().name();
+        Finding::waiting(format!(
+            "The Service has no pods, because Deployment {name} has 0 replicas."
+        ))
+        .run(
+            "Start a pod.",
+            format!("kubectl scale {} --replicas 1", target(deployment.json())),
+        )
+    })
 }
 
 /// Looks for a wrong `targetPort`. A program may listen on a port that its pod does not declare, so

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::cluster::ports::Listeners;
+use coracle_api::resources::INGRESSES;
 use coracle_api::{ObjectKey, Status};
 use coracle_apiserver::ServerOptions;
 use coracle_client::{Client, JSON, encode, get, request};
@@ -253,6 +254,13 @@ impl Observer {
     pub(crate) fn ports_of(&self, view: &View, key: &ObjectKey) -> Ports {
         let listeners = self.listeners.borrow().clone();
         ports_of(view, &listeners, key)
+    }
+
+    /// Returns whether this member's Ingress controller has yet to see an Ingress's last change.
+    pub(crate) fn is_unseen_ingress(&self, view: &View, key: &ObjectKey) -> bool {
+        let seen = self.listeners.borrow().ingress.as_ref().map(|it| it.revision);
+        let ingress = view.object(key).filter(|_| key.resource == INGRESSES);
+        seen.zip(ingress).is_some_and(|(seen, it)| seen < it.revision())
     }
 
     /// Returns whether the ports of a Service or an Ingress are open. Other objects have none.

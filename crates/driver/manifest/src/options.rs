@@ -163,6 +163,8 @@ impl ApplyOptions {
     /// must complete. A pod may either become ready or succeed.
     ///
     /// An object that is deliberately inactive, such as a suspended Job, gets a warning instead.
+    /// A ready one fails the wait if `coracle why` calls it failing, as it does a Service whose
+    /// selector matches no pod, or an Ingress that nobody serves.
     #[must_use]
     pub fn wait(mut self, timeout: Duration) -> Self {
         self.wait = Some(timeout);

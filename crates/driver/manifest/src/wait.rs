@@ -1,8 +1,11 @@
 //! Waits after a manifest's writes until nothing more will happen: every object is ready, deleted
-//! or at rest, or one has failed. Then it waits for the ports of Services and Ingresses.
+//! or at rest, or one has failed. Then it waits for the ports of Services and Ingresses, and fails
+//! if `coracle why` calls any of the objects failing.
 //!
 //! The state is read directly, without authorization. The caller has just received each of these
 //! objects, so the result reveals little.
+
+mod failing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,9 +29,9 @@ use super::options::ApplyOptions;
 use super::report::{FAILURES_MAX, Report, State, Update, one_line};
 use crate::condition::{self, Progress};
 
-/// How long a closed port may take to open before it fails a wait. Members try again every two
-/// seconds, so this covers a port that was freed just before the call.
-const PORT_GRACE: Duration = Duration::from_secs(5);
+/// How long a closed port, or any other failure of a ready object, may last before it fails a wait.
+/// Members try a port again every two seconds, so this covers one that was freed just before.
+const GRACE: Duration = Duration::from_secs(5);
 /// How often a wait looks up why objects are not ready, and how many of them each time.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const LOOKS_MAX: usize = 4;
@@ -215,14 +218,14 @@ pub(super) async fn until_settled(
     }
     if unready == 0 {
         outcome = until_ports_open(caller, items, limit, stage).await;
-        unready = items
-            .iter()
-            .filter(|it| it.applied.unready.is_some())
-            .count();
+        unready = count_unready(items);
         goal = "ready";
     }
-    if unready == 0 && stage != Stage::BeforePruning {
-        warn_of_failing_routes(caller, items).await;
+    let mut keep_failing = open.iter().any(|awaited| awaited.is_given_up(limit));
+    if unready == 0 {
+        outcome = failing::until_none(caller, items, limit, stage).await;
+        unready = count_unready(items);
+        keep_failing = true;
     }
     let stay = match stage {
         Stage::BeforePruning => "; the changes stay, and nothing was pruned",
@@ -232,9 +235,7 @@ pub(super) async fn until_settled(
     let share = format!("{unready} of {} objects", items.len());
     match outcome {
         _ if unready == 0 => Report::new(200, String::new()),
-        Ok(()) if open.iter().any(|awaited| awaited.is_given_up(limit)) => {
-            Report::new(Report::FAILED, format!("{share} keep failing{stay}"))
-        }
+        Ok(()) if keep_failing => Report::new(Report::FAILED, format!("{share} keep failing{stay}")),
         Ok(()) => Report::new(Report::FAILED, format!("{share} failed for good{stay}")),
         Err(Interrupted::Stopped) => {
             Report::new(503, format!("the member stopped during the wait{stay}"))
@@ -249,6 +250,11 @@ pub(super) async fn until_settled(
     }
 }
 
+fn count_unready(items: &[Item<'_>]) -> usize {
+    let unready = items.iter().filter(|it| it.applied.unready.is_some());
+    unready.count()
+}
+
 /// Waits for the ports of the applied Services and Ingresses, and records the reason on each whose
 /// ports are not open. A port that stays closed ends the wait early, with `Ok`.
 async fn until_ports_open(
@@ -259,6 +265,8 @@ async fn until_ports_open(
 ) -> Result<(), Interrupted> {
     let observer = &caller.observer;
     let ports_of = |view: &View, it: &Written| match observer.ports_of(view, &it.key) {
+        // An Ingress that nobody serves has no port, and no verdict until the controller sees it.
+        Ports::Open if observer.is_unseen_ingress(view, &it.key) => Ports::Untried,
         Ports::Closed { reason, .. }
             if stage == Stage::BeforePruning && reason == PORT_ALREADY_TAKEN =>
         {
@@ -278,7 +286,7 @@ async fn until_ports_open(
     };
     let mut outcome = observer.until(limit.left(), are_tried).await;
     if outcome.is_ok() {
-        let grace = PORT_GRACE.min(limit.left());
+        let grace = GRACE.min(limit.left());
         outcome = match observer.until(grace, are_open).await {
             Ok(()) => return Ok(()),
             Err(Interrupted::Timeout) => Ok(()),
@@ -321,27 +329,6 @@ fn published<'a>(item: &'a Item<'_>) -> Option<&'a Written> {
     let written = item.written.as_ref()?;
     let has_ports = written.key.resource == SERVICES || written.key.resource == INGRESSES;
     (has_ports && !item.action.deletes()).then_some(written)
-}
-
-/// A Service is ready once its ports are open, even if its selector or its target port leads to no
-/// pod. That fails no wait, because its pods may come with a later manifest, or use an undeclared
-/// port. The same goes for an Ingress and its backends.
-async fn warn_of_failing_routes(caller: &Caller, items: &mut [Item<'_>]) {
-    let mut by_namespace = BTreeMap::new();
-    for item in items {
-        let Some(route) = published(item) else {
-            continue;
-        };
-        let namespace = &route.key.namespace;
-        if !by_namespace.contains_key(namespace) {
-            by_namespace.insert(Arc::clone(namespace), caller.verdicts(namespace).await);
-        }
-        let mut unhealthy = by_namespace[namespace].iter().flat_map(|it| &it.items);
-        let failing = unhealthy.find(|it| it.uid == route.uid && it.verdict == Verdict::Failing);
-        if let Some(failing) = failing {
-            item.warn(&failing.cause);
-        }
-    }
 }
 
 /// Returns whether the wait for the objects that are not done is over.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::connection::Connection;
 use crate::manifest::{self, Manifests, apply, import_images};
-use crate::terminal::{Tone, note, paint, print_line};
+use crate::terminal::{Tone, paint, print_line};
 
 /// How long `up` waits for the applied objects.
 const READY_WAIT: Duration = Duration::from_mins(2);
@@ -26,8 +26,7 @@ pub(super) async fn apply_all(
     apply(connection, &manifests.objects).await
 }
 
-/// Prints what the server's wait says about the applied objects. Fails if one of them
-/// has failed or keeps failing, but not if it only needs more time.
+/// Prints what the server's wait says about the applied objects. Fails unless they all work.
 pub(super) async fn until_ready(connection: &Connection, applied: &[Applied]) -> Result<()> {
     let reference = |object: &Applied| {
         let metadata = json!({"name": object.name, "namespace": object.namespace});
@@ -48,11 +47,5 @@ pub(super) async fn until_ready(connection: &Connection, applied: &[Applied]) ->
         }
         update => manifest::note_waiting(update),
     };
-    match manifest::verdict(connection, Verb::Wait, objects, &options, show).await? {
-        Err(verdict) if verdict.kind() != coracle::ErrorKind::Failed => {
-            note(&format!("Not everything is ready yet: {verdict}"));
-            Ok(())
-        }
-        verdict => Ok(verdict?),
-    }
+    Ok(manifest::verdict(connection, Verb::Wait, objects, &options, show).await??)
 }
