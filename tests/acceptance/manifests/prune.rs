@@ -140,7 +140,8 @@ async fn a_service_without_pods_fails_a_wait_unless_its_deployment_has_no_replic
         "{text}"
     );
 
-    let stopped = "{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 0,
+    let stopped =
+        "{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 0,
         selector: {matchLabels: {app: web}},
         template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: web}]}}}}";
     let (code, text) = post(&cluster, "apply?wait=1m", &file(&[service, stopped])).await;

@@ -401,7 +401,7 @@ async fn a_session_ends_with_the_revocation_of_the_certificate_that_made_it() {
         fetch(
             &cluster,
             &cluster.token(),
-            "POST /coracle/v1/users/revoke?name=joe",
+            "POST /coracle/v1/users/revoke?name=joe&force=true",
             &[]
         )
         .await

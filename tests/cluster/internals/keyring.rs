@@ -112,9 +112,13 @@ async fn revoke_unnoticed(cluster: &Cluster) -> Client {
     server.api.keyring().follow(&ahead.view()).unwrap();
 
     let admin = administrator_of(cluster);
-    send_as(cluster, &admin, "POST /coracle/v1/users/revoke?name=jane")
-        .await
-        .unwrap();
+    send_as(
+        cluster,
+        &admin,
+        "POST /coracle/v1/users/revoke?name=jane&force=true",
+    )
+    .await
+    .unwrap();
     send_as(cluster, &jane, NAMESPACES).await.unwrap();
     jane
 }
@@ -191,7 +195,7 @@ async fn no_administrative_write_commits_after_the_revocation_of_its_credential(
         revoke_token.as_str(),
         "PUT /coracle/v1/namespaces/default/keyvalues/robot/notes/value?key=a",
         "POST /coracle/v1/members/remove?id=2",
-        "POST /coracle/v1/users/revoke?name=joe",
+        "POST /coracle/v1/users/revoke?name=joe&force=true",
         REPLACE_KEYS,
     ] {
         if send_as(&cluster, &jane, line).await.is_ok() {
@@ -213,9 +217,13 @@ async fn an_unreadable_revocation_list_refuses_all_certificates_until_the_keys_a
         .unwrap();
     let admin = administrator_of(&cluster);
     let jane = certificate(&cluster, "jane");
-    send_as(&cluster, &admin, "POST /coracle/v1/users/revoke?name=jane")
-        .await
-        .unwrap();
+    send_as(
+        &cluster,
+        &admin,
+        "POST /coracle/v1/users/revoke?name=jane&force=true",
+    )
+    .await
+    .unwrap();
     damage(&cluster, REVOCATIONS).await;
     assert!(
         send_as(&cluster, &jane, NAMESPACES)

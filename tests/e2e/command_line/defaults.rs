@@ -14,6 +14,8 @@ tests! {
     running_again_changes_only_what_it_names: [],
     each_setting_of_an_earlier_run_can_be_removed: [],
     running_again_keeps_what_was_patched: [],
+    the_image_of_a_running_program_is_not_removed: [],
+    revoking_a_mistyped_user_fails: [],
     a_host_opens_no_node_port_but_keeps_that_of_an_earlier_run: [],
     a_new_claim_is_replicated_and_an_existing_one_keeps_its_class: [],
     a_tag_that_is_pushed_again_rolls_out: [Registry],
@@ -115,7 +117,11 @@ fn running_again_changes_only_what_it_names() {
 
     coracle(&cluster, &format!("{WEB} --internal")).ok();
     for options in ["", "--replicas 2"] {
-        coracle(&cluster, &format!("run coracle.dev/examples/web:v1 {options}")).ok();
+        coracle(
+            &cluster,
+            &format!("run coracle.dev/examples/web:v1 {options}"),
+        )
+        .ok();
         assert_eq!(node_port(&cluster), None);
     }
     coracle(&cluster, &format!("{WEB} --publish")).ok();
@@ -128,7 +134,11 @@ fn each_setting_of_an_earlier_run_can_be_removed() {
     run("--no-service").ok();
     let plain = idle_container(&cluster);
     run(IDLE_SETTINGS).ok();
-    assert!(run("--unset secret=logn").fails().contains("no Secret logn"));
+    assert!(
+        run("--unset secret=logn")
+            .fails()
+            .contains("no Secret logn")
+    );
 
     run("--unset secret=login --unset env=EMPTY").ok();
     let container = idle_container(&cluster);
@@ -161,6 +171,43 @@ fn running_again_keeps_what_was_patched() {
     run("--replicas 2").ok();
     assert_eq!(idle_container(&cluster), container);
     assert!(run("--unset env=A").fails().contains("kubectl edit"));
+}
+
+fn the_image_of_a_running_program_is_not_removed() {
+    let mut cluster = with_idle_program();
+    coracle(&cluster, "image import idle:1 idle.wat").ok();
+    coracle(&cluster, "run idle:1 --no-service").ok();
+    let refusal = coracle(&cluster, "image remove idle:1").fails();
+    assert!(refusal.contains("deployments.apps/idle"), "{refusal}");
+
+    cluster.signal("KILL");
+    let refusal = coracle(&cluster, "image remove idle:1 --data-dir data").fails();
+    assert!(refusal.contains("only the running cluster"), "{refusal}");
+
+    cluster.start(&[]);
+    coracle(&cluster, "delete idle").ok();
+    coracle(&cluster, "image remove idle:1").ok();
+}
+
+fn revoking_a_mistyped_user_fails() {
+    let cluster = Cluster::up();
+    coracle(&cluster, "user add joanna").ok();
+    let refusal = coracle(&cluster, "user revoke johanna").fails();
+    assert!(
+        refusal.contains("known users are: \"joanna\"."),
+        "{refusal}"
+    );
+    coracle(&cluster, "user revoke joanna").ok();
+
+    // An earlier version has recorded no name.
+    cluster.apply(
+        "{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: ann},
+        roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: view},
+        subjects: [{kind: User, name: ann}]}",
+    );
+    for user in ["ann", "joe --force", "joe"] {
+        coracle(&cluster, &format!("user revoke {user}")).ok();
+    }
 }
 
 fn a_host_opens_no_node_port_but_keeps_that_of_an_earlier_run() {

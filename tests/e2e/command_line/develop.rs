@@ -244,7 +244,7 @@ fn a_job_runs_even_if_another_run_removes_its_image() {
     let image = until_contains("coracle.local/task:", || {
         cluster.kubectl("get jobs -o jsonpath={..image}")
     });
-    coracle(&cluster, &format!("image rm {image}")).ok();
+    coracle(&cluster, &format!("image rm --force {image}")).ok();
     cluster.kubectl(&format!("uncordon {node}"));
     let ran = running.wait_with_output().expect("it can be waited for");
     assert!(ran.status.success(), "{ran:?}");
@@ -487,6 +487,7 @@ fn only_its_own_namespace_uses_lists_or_removes_an_uploaded_image() {
     }
     coracle(&cluster, &format!("run {IMAGE} -n shop {WEB}")).ok();
 
-    send(&shop, "DELETE", OF_SHOP, "web:v1", b"").ok();
+    assert_eq!(send(&shop, "DELETE", OF_SHOP, "web:v1", b"").code, 409);
+    send(&shop, "DELETE", OF_SHOP, "web:v1&force=true", b"").ok();
     send(&shop, "PUT", OF_SHOP, "web:v2", web(1)).ok();
 }

@@ -237,6 +237,12 @@ fn a_wait_fails_until_a_taken_port_is_free() {
     let listen = format!("{}:0", cluster.ip());
     let ingress = format!("{}:20080", cluster.ip());
     cluster.start(&["--listen", &listen, "--ingress-http", &ingress]);
+    // An Ingress works only with an endpoint.
+    cluster.apply(
+        "{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4,
+        metadata: {name: web, labels: {kubernetes.io/service-name: web}},
+        ports: [{port: 80}], endpoints: [{addresses: [192.0.2.1]}]}",
+    );
     for (object, port) in [(NODE_PORT_SERVICE, 30_080), (INGRESS, 20_080)] {
         let taken = TcpListener::bind((cluster.ip(), port)).unwrap();
         let (code, text) = apply_and_wait(&cluster, object);

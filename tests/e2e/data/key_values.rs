@@ -357,6 +357,7 @@ fn a_user_lists_reads_writes_and_clears_keys_as_roles_allow() {
             .contains("Forbidden")
     );
     kv("delete call b").ok();
+    assert!(kv("delete call b").fails().contains("has no key"));
     assert!(kv("clear call").fails().contains("pass --yes"));
     assert_eq!(kv("clear call --yes").ok(), "Keys deleted: 1\n");
     assert_eq!(kv("list").ok(), "");

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args as ClapArgs, Subcommand};
 use coracle_routes::table::{InspectImage, PruneImages, RemoveImage};
-use coracle_routes::types::{ImageDetails, ImageRecord, PruneParameters};
+use coracle_routes::types::{ImageDetails, ImageRecord, ImageRemovalParameters, PruneParameters};
 
 use crate::args::ClusterSelector;
 use crate::connection::{self, Connection};
@@ -55,11 +55,14 @@ pub(crate) enum ImageCommand {
         #[command(flatten)]
         selector: ClusterSelector,
     },
-    /// Remove an image
+    /// Remove an image, unless it is imported and a workload needs it
     #[command(alias = "rm")]
     Remove {
         /// The image's name
         name: String,
+        /// Remove it even if a workload may need it. Its pods then cannot start again
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         selector: ClusterSelector,
     },
@@ -115,10 +118,24 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
             list(&images);
             Ok(())
         }
-        ImageCommand::Remove { name, selector } => {
-            match try_connect(&selector).await? {
-                Some(connection) => remove(&connection, &name).await?,
-                None => store(&selector)?.remove(&name)?,
+        ImageCommand::Remove {
+            name,
+            force,
+            selector,
+        } => {
+            if let Some(connection) = try_connect(&selector).await? {
+                let removal = ImageRemovalParameters {
+                    name: name.clone(),
+                    force: force.then_some(true),
+                };
+                connection.call(RemoveImage, &removal, &()).await?;
+            } else {
+                let store = store(&selector)?;
+                ensure!(
+                    force || !coracle_disk::has_log(&data_dir(&selector)?),
+                    "only the running cluster knows whether a workload needs the image {name}; start it, or pass --force"
+                );
+                store.remove(&name)?;
             }
             print_line(&format!("image {name} removed"));
             Ok(())
@@ -139,12 +156,6 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
     }
 }
 
-/// Removes an image from all nodes.
-async fn remove(connection: &Connection, name: &str) -> Result<()> {
-    connection.call(RemoveImage, &named(name), &()).await?;
-    Ok(())
-}
-
 /// Connects to the running cluster. Returns `None` if none is running, in which case the caller
 /// uses the data directory directly.
 async fn try_connect(selector: &ClusterSelector) -> Result<Option<Connection>> {
@@ -163,9 +174,13 @@ async fn try_connect(selector: &ClusterSelector) -> Result<Option<Connection>> {
     Ok(connection.is_ready().await.then_some(connection))
 }
 
-fn store(selector: &ClusterSelector) -> Result<coracle::cli::ImageDirectory> {
+fn data_dir(selector: &ClusterSelector) -> Result<PathBuf> {
     let named = selector.data_dir.clone();
-    let directory = named.map_or_else(connection::default_data_dir, Ok)?;
+    named.map_or_else(connection::default_data_dir, Ok)
+}
+
+fn store(selector: &ClusterSelector) -> Result<coracle::cli::ImageDirectory> {
+    let directory = data_dir(selector)?;
     // An import into the mount point of a missing disk would never reach the cluster.
     coracle_disk::check_is_mounted(&directory)?;
     if let Some(keys) = connection::key_dir() {

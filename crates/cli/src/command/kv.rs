@@ -124,9 +124,15 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
         }
         Command::Delete(key) => {
             let connection = key.owner.connect().await?;
-            connection
-                .call(DeleteValue, &key.parameters(&connection), &())
-                .await?;
+            let parameters = key.parameters(&connection);
+            // The route accepts a missing key, but here that is probably a typo. A user who may
+            // delete keys need not be allowed to read them.
+            if let Err(error) = connection.call(GetValue, &parameters, &()).await
+                && connection::refusal_code(&error) == Some(404)
+            {
+                return Err(error);
+            }
+            connection.call(DeleteValue, &parameters, &()).await?;
         }
         Command::Clear { bucket, yes, owner } => {
             let connection = owner.connect().await?;

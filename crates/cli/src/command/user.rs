@@ -8,7 +8,7 @@ use clap::{Args as ClapArgs, Subcommand};
 use coracle::PodSecurityLevel;
 use coracle_api::typed::Namespace;
 use coracle_routes::table::{GetSettings, RevokeUser, SignUser};
-use coracle_routes::types::{NameParameters, UserRequest};
+use coracle_routes::types::{RevocationParameters, UserRequest};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -35,6 +35,10 @@ pub(crate) enum UserCommand {
     Revoke {
         /// The user name, exactly as it appears in the certificates
         name: String,
+        /// Revoke a name that the cluster has no record of, such as one that an earlier version has
+        /// signed a certificate for
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         selector: ClusterSelector,
     },
@@ -64,8 +68,15 @@ pub(crate) struct UserAdd {
 pub(crate) async fn run(command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Add(add) => self::add(add).await,
-        UserCommand::Revoke { name, selector } => {
-            let user = NameParameters { name: name.clone() };
+        UserCommand::Revoke {
+            name,
+            force,
+            selector,
+        } => {
+            let user = RevocationParameters {
+                name: name.clone(),
+                force: force.then_some(true),
+            };
             connection::connect(&selector)
                 .await?
                 .call(RevokeUser, &user, &())
@@ -73,7 +84,9 @@ pub(crate) async fn run(command: UserCommand) -> Result<()> {
             print_line(&format!(
                 "All certificates of {name:?} are revoked. The user's role bindings are kept."
             ));
-            note("The cluster keeps no list of users, so it cannot detect a mistyped name.");
+            if force {
+                note("With --force, a mistyped name is not detected.");
+            }
             Ok(())
         }
     }

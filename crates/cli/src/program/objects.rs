@@ -128,7 +128,9 @@ impl Workload<'_> {
         let service = json!({"name": self.name, "port": {"number": self.port}});
         let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": service}});
         // An apply replaces the whole list, including the rules that the user has added.
-        let added = items(&existing.get("Ingress")["spec"], "rules").iter().skip(1);
+        let added = items(&existing.get("Ingress")["spec"], "rules")
+            .iter()
+            .skip(1);
         let mut rules = vec![json!({"host": host, "http": {"paths": [path]}})];
         rules.extend(added.cloned());
         let spec = json!({"rules": rules});

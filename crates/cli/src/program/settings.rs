@@ -185,7 +185,9 @@ fn merge(mut kept: WorkloadOptions, given: WorkloadOptions) -> WorkloadOptions {
         no_service: given.no_service || (kept.no_service && !names_service),
         host: given.host.or(kept.host),
         env: update(kept.env, given.env, |old, new| old.name == new.name),
-        secret: update(kept.secret, given.secret, |old, new| is_same_place(old, new)),
+        secret: update(kept.secret, given.secret, |old, new| {
+            is_same_place(old, new)
+        }),
         memory: given.memory.or(kept.memory),
         cpu: given.cpu.or(kept.cpu),
         fuel: given.fuel.or(kept.fuel),

@@ -68,7 +68,8 @@ impl Workload<'_> {
             let path = mount_path(directory);
             let implicit = claim_name(&self.name, &path);
             let is_name_taken = current.iter().any(|mount| mount.claim == self.name);
-            let other = (is_name_taken || existing.claims.contains_key(&implicit)).then_some(implicit);
+            let other =
+                (is_name_taken || existing.claims.contains_key(&implicit)).then_some(implicit);
             let claim = mounted_claim(existing, &path).or(other);
             mounts.push(ClaimMount {
                 claim: claim.unwrap_or_else(|| self.name.clone()),
@@ -168,16 +169,18 @@ impl Workload<'_> {
 /// Returns where the current Deployment mounts the program's claims.
 pub(super) fn current_mounts(existing: &Existing) -> Vec<ClaimMount> {
     let deployment = existing.get("Deployment");
-    let mounts = main_container(deployment).volume_mounts().filter_map(|mount| {
-        let mut volumes = PodSpec(pod_of(deployment)).volumes();
-        let volume = volumes.find(|volume| volume.name() == mount.name())?;
-        let claim = volume.persistent_volume_claim().claim_name();
-        existing.claims.contains_key(claim).then(|| ClaimMount {
-            claim: claim.to_owned(),
-            directory: mount.mount_path().to_owned(),
-            is_filled: false,
-        })
-    });
+    let mounts = main_container(deployment)
+        .volume_mounts()
+        .filter_map(|mount| {
+            let mut volumes = PodSpec(pod_of(deployment)).volumes();
+            let volume = volumes.find(|volume| volume.name() == mount.name())?;
+            let claim = volume.persistent_volume_claim().claim_name();
+            existing.claims.contains_key(claim).then(|| ClaimMount {
+                claim: claim.to_owned(),
+                directory: mount.mount_path().to_owned(),
+                is_filled: false,
+            })
+        });
     mounts.collect()
 }
 

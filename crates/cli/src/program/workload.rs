@@ -8,7 +8,9 @@ use coracle::cli::WAIT_MAX;
 use coracle::{ApplyOptions, ClusterResult, Manifest};
 use coracle_api::name::dns_1035_label;
 use coracle_api::typed::{self, AnyObject, ObjectList, Service};
-use coracle_api::well_known::{BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_DEV, MANAGED_BY_LABEL, MANAGED_BY_RUN};
+use coracle_api::well_known::{
+    BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_DEV, MANAGED_BY_LABEL, MANAGED_BY_RUN,
+};
 use coracle_compose::image_volumes::is_claim_of;
 use coracle_why::{Explanation, Verdict};
 use serde_json::Value;
@@ -277,7 +279,9 @@ impl<'a> Workload<'a> {
     /// Takes from an image the port and the volumes that the user has not named.
     pub(crate) async fn adapt_to(&mut self, image: &LocalImage) -> Result<()> {
         if self.options.fuel.is_some() {
-            bail!("--fuel applies only to WebAssembly; limit a container with --cpu, and remove earlier fuel with --unset fuel");
+            bail!(
+                "--fuel applies only to WebAssembly; limit a container with --cpu, and remove earlier fuel with --unset fuel"
+            );
         }
         self.is_container = true;
         if self.options.port.is_none() && !self.options.no_service {

@@ -87,8 +87,8 @@ impl Cluster {
         Ok(records.into_iter().map(summary).collect())
     }
 
-    /// Removes an image from all nodes, as `coracle image remove` does. Other machines delete their
-    /// copies shortly afterwards, or when they are back online.
+    /// Removes an image from all nodes, as `coracle image remove --force` does. Other machines
+    /// delete their copies shortly afterwards, or when they are back online.
     ///
     /// This does not check whether the image is in use: a pod that still needs it cannot start
     /// again. [`Self::prune_images`] removes only unused images.

@@ -1,7 +1,8 @@
 //! Which credentials a cluster accepts, and the updates that revoke them.
 //!
-//! The replicated state has three kinds of objects for this, beside the cluster's record: the
-//! newest keys, the revocations, and the digest of each member's admin token. No API serves them.
+//! The replicated state has four kinds of objects for this, beside the cluster's record: the
+//! newest keys, the users, the revocations, and the digest of each member's admin token. No API
+//! serves them.
 //! An object that cannot be decoded never counts as absent: see [`Unreadable`].
 //!
 //! This module does no cryptography beyond hashing. The driver supplies the key material through
@@ -11,6 +12,7 @@ mod replacement;
 mod revocations;
 pub(crate) mod stored;
 mod trust;
+mod users;
 
 use std::fmt;
 
@@ -23,6 +25,7 @@ pub use replacement::{NextKeys, ReplaceKeys};
 pub use revocations::RevokeUser;
 pub(crate) use revocations::revoke_member;
 pub use trust::{KeyHolder, Trust};
+pub use users::{RecordUser, check_user_is_known};
 
 /// How many attempts are made to revoke a user or to replace the keys, if other clients keep
 /// writing.

@@ -44,7 +44,7 @@ pub(crate) use self::image_copies::write_image;
 pub use self::image_copies::{
     ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Import, ImportTimes, Imports,
     LocalImage, NodeImage, PluginImages, ReconcileImage, RemoveImage, RemoveUnusedImages, Resume,
-    StoreCall, StoreResult, Trigger, listed_image, prunable_imports,
+    StoreCall, StoreResult, Trigger, listed_image, needing_image, prunable_imports,
 };
 pub use self::manager::{Input, Job, MemberManager, Output};
 pub use self::misplaced_pods::MisplacedPods;

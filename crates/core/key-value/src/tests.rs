@@ -631,7 +631,11 @@ fn a_workload_that_deletes_its_last_key_keeps_its_bucket() {
     queue.write(&mut world, &remove_cart());
     assert_eq!(queue.refusal(&world), None);
     let view = world.store.view();
-    assert!(buckets(&view, "shop").into_keys().eq([("default", "deployment.web:carts")]));
+    assert!(
+        buckets(&view, "shop")
+            .into_keys()
+            .eq([("default", "deployment.web:carts")])
+    );
     assert_eq!(stored_values(&view, "shop").unwrap().len(), 1);
 
     // A newcomer that finds no keys at all may be the successor of any of them.

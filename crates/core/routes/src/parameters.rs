@@ -71,6 +71,13 @@ pub(crate) fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Optio
     Ok(String::deserialize(deserializer)?.parse().ok())
 }
 
+/// Reads `true` or `false` from a query. Anything else counts as missing.
+pub(crate) fn boolean<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<bool>, D::Error> {
+    Ok(String::deserialize(deserializer)?.parse().ok())
+}
+
 #[cfg(test)]
 mod tests {
     use crate::Operation as _;

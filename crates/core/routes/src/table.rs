@@ -251,7 +251,9 @@ routes! {
     /// Imports a WebAssembly program or the archive of a container image.
     ImportImage: PUT "/images" (NameParameters, Binary) -> Json<ImportedImage> {}
     /// Removes an image from all nodes.
-    RemoveImage: DELETE "/images" (NameParameters, NoBody) -> Json<Empty> {}
+    ///
+    /// An imported image that a workload needs is refused with 409.
+    RemoveImage: DELETE "/images" (ImageRemovalParameters, NoBody) -> Json<Empty> {}
     /// Removes the imported images that no pod and no pod template refers to.
     PruneImages: DELETE "/images/unused" (PruneParameters, NoBody) -> Json<PrunedImages> {
         slot: Slot::Stream,
@@ -272,8 +274,10 @@ routes! {
         slot: Slot::Stream,
     }
     /// Removes an image of a namespace from all nodes.
+    ///
+    /// An image that a workload needs is refused with 409.
     RemoveNamespaceImage: DELETE "/namespaces/{namespace}/images"
-        (NamespaceImageParameters, NoBody) -> Json<Empty> {
+        (NamespaceImageRemovalParameters, NoBody) -> Json<Empty> {
         permission: Permission::Images { verb: "delete" },
         slot: Slot::Stream,
     }
@@ -443,7 +447,9 @@ routes! {
         consistency: Consistency::Linearizable,
     }
     /// Revokes all certificates that name a user.
-    RevokeUser: POST "/users/revoke" (NameParameters, NoBody) -> Json<Empty> {
+    ///
+    /// A name that no certificate is known for and no role binding has is refused with 404.
+    RevokeUser: POST "/users/revoke" (RevocationParameters, NoBody) -> Json<Empty> {
         permission: Permission::Masters { because: "a revocation can lock out any user" },
         consistency: Consistency::Linearizable,
         may_revoke_caller: true,

@@ -30,7 +30,7 @@ pub use volumes::*;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Empty {}
 
-/// Names an image or a user.
+/// Names an image.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameParameters {

@@ -377,7 +377,10 @@ impl<'a> AuthorizedView<'a> {
 }
 
 fn reports_failed_requests(event: &Object) -> bool {
-    matches!(event.attribute("reason"), HANDLER_FAILED | SERVER_ERRORS | STORE_REFUSED)
+    matches!(
+        event.attribute("reason"),
+        HANDLER_FAILED | SERVER_ERRORS | STORE_REFUSED
+    )
 }
 
 /// Reads some fields of an object and adds its `kind`.

@@ -258,9 +258,15 @@ impl Observer {
 
     /// Returns whether this member's Ingress controller has yet to see an Ingress's last change.
     pub(crate) fn is_unseen_ingress(&self, view: &View, key: &ObjectKey) -> bool {
-        let seen = self.listeners.borrow().ingress.as_ref().map(|it| it.revision);
+        let seen = self
+            .listeners
+            .borrow()
+            .ingress
+            .as_ref()
+            .map(|it| it.revision);
         let ingress = view.object(key).filter(|_| key.resource == INGRESSES);
-        seen.zip(ingress).is_some_and(|(seen, it)| seen < it.revision())
+        seen.zip(ingress)
+            .is_some_and(|(seen, it)| seen < it.revision())
     }
 
     /// Returns whether the ports of a Service or an Ingress are open. Other objects have none.

@@ -235,7 +235,9 @@ pub(super) async fn until_settled(
     let share = format!("{unready} of {} objects", items.len());
     match outcome {
         _ if unready == 0 => Report::new(200, String::new()),
-        Ok(()) if keep_failing => Report::new(Report::FAILED, format!("{share} keep failing{stay}")),
+        Ok(()) if keep_failing => {
+            Report::new(Report::FAILED, format!("{share} keep failing{stay}"))
+        }
         Ok(()) => Report::new(Report::FAILED, format!("{share} failed for good{stay}")),
         Err(Interrupted::Stopped) => {
             Report::new(503, format!("the member stopped during the wait{stay}"))

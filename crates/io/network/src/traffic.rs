@@ -144,7 +144,10 @@ impl Traffic {
         let now = Instant::now();
         let mut services = self.connections.lock();
         let unused = || Counters::unused(now);
-        services.entry(service.clone()).or_insert_with(unused).closed = now;
+        services
+            .entry(service.clone())
+            .or_insert_with(unused)
+            .closed = now;
     }
 
     /// The Services that clients have called since the process started.

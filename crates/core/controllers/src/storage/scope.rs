@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
 use coracle_api::resources::{
-    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS,
-    REPLICATION_CONTROLLERS, STATEFUL_SETS,
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    STATEFUL_SETS,
 };
 use coracle_api::selector::{is_dns_label, is_dns_subdomain};
 use coracle_api::storage::DELETED_IN_USE;
@@ -134,7 +134,10 @@ impl Owner {
         let name = &*claim.key().name;
         let Some((owner, label)) = name.rsplit_once('.') else {
             let origin = origin_of(claim)?;
-            let owner = Self::named(origin["serviceAccount"].as_str()?, origin["scope"].as_str()?);
+            let owner = Self::named(
+                origin["serviceAccount"].as_str()?,
+                origin["scope"].as_str()?,
+            );
             let label = origin["label"].as_str()?.to_owned();
             return owner.may_open(claim).then_some((owner, label));
         };

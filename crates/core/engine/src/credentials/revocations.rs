@@ -43,6 +43,10 @@ impl Revocations {
             .is_some_and(|last| signed_at.0 <= *last)
     }
 
+    pub(super) fn into_users(self) -> impl Iterator<Item = String> {
+        self.users.into_keys()
+    }
+
     /// Adds a write of this list to a transaction, on condition that the stored list is still the
     /// view's.
     pub(super) fn write(mut self, view: &View, transaction: &mut Transaction) {

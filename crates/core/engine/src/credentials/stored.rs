@@ -13,6 +13,8 @@ use crate::CLUSTERS;
 pub(super) const KEYS: &str = "keys";
 /// The name of the object with the revocations. It is absent until the first one.
 pub(super) const REVOCATIONS: &str = "revocations";
+/// The name of the object with the users' names. It is absent until the first one is added.
+pub(super) const USERS: &str = "users";
 
 /// The name of the object with a member's admin token.
 pub(super) fn admin_token(member: MemberId) -> String {

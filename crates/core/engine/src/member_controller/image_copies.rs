@@ -30,7 +30,7 @@ use crate::MEMBERS;
 pub use self::entry::{ReconcileImage, RemoveImage, StoreCall, StoreResult};
 pub use self::task::{ImageError, ImageSource, ImageTask, NodeImage, Resume};
 pub use self::unused::{
-    Import, ImportTimes, Imports, PluginImages, RemoveUnusedImages, prunable_imports,
+    Import, ImportTimes, Imports, PluginImages, RemoveUnusedImages, needing_image, prunable_imports,
 };
 
 /// The delay between one node and the next in making a missing copy. A later node steps in only if

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::parameters::boolean;
 use crate::payload::{RawJson, flag, positive, text};
 
 /// The options of a new join token.
@@ -56,6 +57,17 @@ pub struct Token {
     pub uses_left: Option<u64>,
     /// Whether it admits only workers.
     pub worker: bool,
+}
+
+/// Names a user to revoke.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RevocationParameters {
+    /// The name, of 1 to 512 bytes. It is required.
+    pub name: String,
+    /// Whether to revoke a name that the cluster has no record of.
+    #[serde(deserialize_with = "boolean")]
+    pub force: Option<bool>,
 }
 
 /// Names a join token.

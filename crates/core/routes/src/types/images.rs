@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::parameters::number;
+use crate::parameters::{boolean, number};
 
 /// An image in a node's store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +74,30 @@ pub struct NamespaceImageParameters {
     pub namespace: String,
     /// The name within the namespace, such as `web:v1`, or the whole name. It is required.
     pub name: String,
+}
+
+/// Names an image to remove.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageRemovalParameters {
+    /// The name, of 1 to 512 bytes. It is required.
+    pub name: String,
+    /// Whether to remove an imported image even if a workload needs it.
+    #[serde(deserialize_with = "boolean")]
+    pub force: Option<bool>,
+}
+
+/// Names an image to remove from a namespace.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NamespaceImageRemovalParameters {
+    /// The namespace.
+    pub namespace: String,
+    /// The name within the namespace, such as `web:v1`, or the whole name. It is required.
+    pub name: String,
+    /// Whether to remove the image even if a workload needs it.
+    #[serde(deserialize_with = "boolean")]
+    pub force: Option<bool>,
 }
 
 /// Selects the images of a prune.

@@ -43,7 +43,9 @@ pub(super) async fn until_none(
         let paused = if causes.is_empty() || left.is_zero() {
             None
         } else {
-            let pause = caller.observer.until(LOOK_INTERVAL.min(left), |_| None::<()>);
+            let pause = caller
+                .observer
+                .until(LOOK_INTERVAL.min(left), |_| None::<()>);
             pause.await.err()
         };
         if paused == Some(Interrupted::Timeout) {

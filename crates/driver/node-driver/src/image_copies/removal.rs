@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::Status;
+use coracle_api::{Reason, Status};
 use coracle_credentials::keyring::Client;
 use coracle_engine::member_controller::{
     ImportTimes, Imports, PluginImages, RemoveImage, RemoveUnusedImages, Trigger, listed_image,
-    prunable_imports,
+    needing_image, prunable_imports,
 };
 use coracle_engine::update::Guarded;
 use coracle_member_handle::reconciler::Reconciler;
@@ -37,6 +37,27 @@ pub struct ImageRemover {
 }
 
 impl ImageRemover {
+    /// Fails with 409 if a workload needs an imported image. No registry could provide it again.
+    pub async fn check_is_not_needed(&self, name: &str) -> Result<(), Status> {
+        let replica = &self.copies.link.replica;
+        replica.read().await?;
+        let canonical = canonical_image_name(name).unwrap_or_default();
+        let stored = self.import_times().await?;
+        let view = replica.view();
+        let is_imported =
+            stored.contains_key(&canonical) || listed_image(&view, &canonical).is_some();
+        let Some(user) = needing_image(&view, &canonical).filter(|_| is_imported) else {
+            return Ok(());
+        };
+        let user = user.key();
+        let message = format!(
+            "{}/{} in the namespace {} needs the image {name:?}, now or for a rollback, and the \
+             cluster may have its only copy; delete that first, or pass --force (force=true)",
+            user.resource, user.name, user.namespace
+        );
+        Err(Status::failure(409, Some(Reason::Conflict), message))
+    }
+
     /// Removes an image, whether it is in use or not. Fails with 404 if it does not exist, and with
     /// 409 if the precondition does not hold.
     pub async fn remove(

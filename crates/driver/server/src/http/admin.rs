@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Credential;
-use coracle_engine::credentials::{ReplaceKeys, RevokeUser};
+use coracle_engine::credentials::{ReplaceKeys, RevokeUser, check_user_is_known};
 use coracle_engine::membership::role_change::{
     ChangeRole, Promote, check_can_vote, current_member, no_such_member,
 };
@@ -16,7 +16,8 @@ use coracle_engine::{ClusterRecord, Input, MemberRecord};
 use coracle_raft::MemberId;
 use coracle_routes::types::{
     FoundMember, Member, MemberList, MemberParameters, MemberStatus, NameParameters,
-    NewCredentials, SnapshotRequest, StopReport, UserCertificate, UserRequest, WorkerStatus,
+    NewCredentials, RevocationParameters, SnapshotRequest, StopReport, UserCertificate,
+    UserRequest, WorkerStatus,
 };
 use coracle_store::View;
 use http::header::CONTENT_TYPE;
@@ -257,10 +258,13 @@ pub fn sign_user(
 pub(super) async fn revoke_user(
     server: &HttpServer,
     client: &UserInfo,
-    user: NameParameters,
+    user: RevocationParameters,
     credential: Option<&Credential>,
 ) -> Result<(), Status> {
-    let name = name(user)?;
+    let name = name(NameParameters { name: user.name })?;
+    if user.force != Some(true) {
+        check_user_is_known(&server.replica.view(), &name)?;
+    }
     let revocation = RevokeUser { user: name.clone() };
     server.api.update(credential, revocation).await?;
     tracing::info!(

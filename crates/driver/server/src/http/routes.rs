@@ -371,7 +371,7 @@ impl<'a> Incoming<'a> {
             RouteId::ListTokens => self.list_tokens(),
             RouteId::CreateToken => self.create_token(bytes).await?,
             RouteId::RevokeToken => self.revoke_token().await?,
-            RouteId::SignUser => self.sign_user(bytes)?,
+            RouteId::SignUser => self.sign_user(bytes).await?,
             RouteId::RevokeUser => self.revoke_user().await?,
             RouteId::ReplaceKeys => self.replace_keys().await?,
 

@@ -693,7 +693,8 @@ pub(crate) async fn work(
     let mut failing = FailureGuard(Some(worker));
     let worked = store
         .run_concurrent(async |accessor| {
-            let requests = handle_requests(accessor, &service, worker, first, busy, dispatcher, sizes);
+            let requests =
+                handle_requests(accessor, &service, worker, first, busy, dispatcher, sizes);
             handles::charging(accessor, requests).await
         })
         .await;

@@ -17,8 +17,9 @@ use coracle_api::resources::{
     CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, POD_TEMPLATES,
     PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS,
 };
+use coracle_api::typed::Job;
 use coracle_api::workload::pod;
-use coracle_api::{GroupResource, ObjectKey, Status};
+use coracle_api::{GroupResource, Object, ObjectKey, Status};
 use coracle_base::{Collect as _, Timestamp};
 use coracle_controllers::Watch;
 use coracle_runtime::canonical_image_name;
@@ -144,6 +145,39 @@ fn retain_unused<T>(view: &View, images: &mut BTreeMap<String, T>) {
             }
         }
     }
+}
+
+/// Returns a workload or a pod that needs an image to start a container, now or after a rollback.
+/// Unlike a prune, this passes over the objects that have finished or are being deleted.
+pub fn needing_image<'a>(view: &'a View, name: &str) -> Option<&'a Object> {
+    let is_it = |image: &str| canonical_image_name(image).is_ok_and(|it| it == name);
+    REFERRERS.iter().find_map(|referrer| {
+        let objects = view.list(&referrer.resource, namespace_of_image(name));
+        let naming = objects.filter(|object| {
+            let fields = object.fields(referrer.fields);
+            let named = fields.pointer(referrer.spec).into_iter();
+            named.flat_map(pod::images).any(is_it)
+        });
+        naming
+            .filter(|object| !object.is_terminating() && !has_finished(object))
+            .map(|object| view.workload_of(object))
+            .find(|top| !top.is_terminating() && !has_lost_controller(view, top))
+    })
+}
+
+fn has_finished(object: &Object) -> bool {
+    let resource = &object.key().resource;
+    if *resource == JOBS {
+        let job = object.value(None);
+        let is_true = |name| Job(&job).status().conditions().of_type(name).is_true();
+        return is_true("Complete") || is_true("Failed");
+    }
+    *resource == PODS && pod::is_terminal(object.attribute("status.phase"))
+}
+
+fn has_lost_controller(view: &View, object: &Object) -> bool {
+    let controller = object.metadata().controller();
+    controller.is_some_and(|owner| view.by_uid(&owner.uid).is_none())
 }
 
 /// Returns the unused images among the listed and the stored ones whose names pass `is_candidate`.

@@ -2,6 +2,7 @@
 
 use axum::body::Body;
 use bytes::Bytes;
+use coracle_engine::credentials::RecordUser;
 use coracle_routes::table::{
     CreateToken, GetCa, Join, ListTokens, ReplaceKeys, RevokeToken, RevokeUser, SignUser,
 };
@@ -44,13 +45,13 @@ impl Incoming<'_> {
         Ok(reply(RevokeToken, &Empty {}))
     }
 
-    pub(super) fn sign_user(&self, bytes: Bytes) -> Outcome {
-        let user = &self.request.user;
+    pub(super) async fn sign_user(&self, bytes: Bytes) -> Outcome {
         let request = decode(SignUser, bytes)?;
-        Ok(reply(
-            SignUser,
-            &admin::sign_user(self.server, user, &request)?,
-        ))
+        let certificate = admin::sign_user(self.server, &self.request.user, &request)?;
+        let user = request.user.unwrap_or_default();
+        let api = &self.server.api;
+        api.update(self.credential(), RecordUser { user }).await?;
+        Ok(reply(SignUser, &certificate))
     }
 
     pub(super) async fn revoke_user(&self) -> Outcome {

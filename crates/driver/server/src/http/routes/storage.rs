@@ -11,7 +11,10 @@ use coracle_routes::table::{
     PruneImages, PurgeKeptFiles, ReadImage, ReadVolume, RemoveImage, RemoveNamespaceImage, RouteId,
     UploadVolume,
 };
-use coracle_routes::types::{Empty, ImageList, PrunedImages};
+use coracle_routes::types::{
+    Empty, ImageList, ImageRemovalParameters, NameParameters, NamespaceImageParameters,
+    PrunedImages,
+};
 use http::Response;
 
 use super::{Incoming, Outcome, reply};
@@ -40,10 +43,19 @@ impl Incoming<'_> {
     }
 
     pub(super) async fn remove_image(&self) -> Outcome {
-        let credential = self.credential();
-        let name = admin::name(self.parameters(RemoveImage))?;
-        self.server.remove_image(credential, &name).await?;
+        let ImageRemovalParameters { name, force } = self.parameters(RemoveImage);
+        let name = admin::name(NameParameters { name })?;
+        self.remove_unless_needed(&name, force).await?;
         Ok(reply(RemoveImage, &Empty {}))
+    }
+
+    async fn remove_unless_needed(&self, name: &str, force: Option<bool>) -> Result<(), Status> {
+        let credential = self.credential();
+        if force != Some(true) {
+            let remover = self.server.image_remover(credential);
+            remover.check_is_not_needed(name).await?;
+        }
+        self.server.remove_image(credential, name).await
     }
 
     pub(super) async fn prune_images(&self) -> Outcome {
@@ -123,10 +135,13 @@ impl Incoming<'_> {
     }
 
     pub(super) async fn remove_namespace_image(&self) -> Outcome {
-        let credential = self.credential();
-        self.refuse_parameters_except("this path", &["name"])?;
-        let name = images::namespaced::full_name(&self.parameters(RemoveNamespaceImage))?;
-        self.server.remove_image(credential, &name).await?;
+        self.refuse_parameters_except("this path", &["name", "force"])?;
+        let removal = self.parameters(RemoveNamespaceImage);
+        let name = images::namespaced::full_name(&NamespaceImageParameters {
+            namespace: removal.namespace,
+            name: removal.name,
+        })?;
+        self.remove_unless_needed(&name, removal.force).await?;
         Ok(reply(RemoveNamespaceImage, &Empty {}))
     }
 
