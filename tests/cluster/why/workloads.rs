@@ -229,3 +229,41 @@ async fn gates_pauses_broken_hooks_and_services_without_pods_are_named() {
         assert_cause_contains(kind, &manifest, part).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_has_an_older_secret_in_its_variables_is_pointed_out() {
+    let cluster = builder().fake_nodes(1).start().await.unwrap();
+    let secret = |password: &str| object("Secret", &format!("stringData: {{key: {password}}}"));
+    let map = |value: &str| object("ConfigMap", &format!("data: {{key: {value}}}"));
+    let deployment = |image: &str| {
+        let container = format!(
+            "image: {image}, envFrom: [{{secretRef: {{name: web}}}}], volumeMounts: [{{name: v, mountPath: /v}}]"
+        );
+        let pod = spec(&container, "volumes: [{name: v, configMap: {name: web}}]");
+        workload("Deployment", &pod, "")
+    };
+    let remark = async || {
+        let found = why(&cluster, "deploy").await;
+        assert_eq!(found.verdict, Verdict::Healthy);
+        let mut commands = found.advice.iter().filter_map(|it| it.command.as_deref());
+        let has_advice = commands.any(|it| it.starts_with("kubectl rollout restart"));
+        let remark = found.details.into_iter().find(|it| it.contains("changed"));
+        assert_eq!(has_advice, remark.is_some());
+        remark
+    };
+    apply_and_settle(
+        &cluster,
+        &(secret("old") + &map("old") + &deployment("one")),
+    )
+    .await;
+    // The files of a mounted directory follow their source.
+    apply_and_settle(&cluster, &(secret("old") + &map("new"))).await;
+    assert_eq!(remark().await, None);
+
+    apply_and_settle(&cluster, &secret("new")).await;
+    let text = remark().await.unwrap();
+    assert!(text.to_lowercase().contains("secret/web had"), "{text}");
+
+    apply_and_settle(&cluster, &deployment("two")).await;
+    assert_eq!(remark().await, None);
+}

@@ -15,7 +15,8 @@ use crate::incidents::Recorded;
 use crate::time::in_seconds;
 use crate::value::title;
 use crate::{
-    AuthorizedView, Incident, claim, crash, history, ingress, node, pod, service, workload,
+    AuthorizedView, Incident, claim, crash, history, ingress, node, outdated, pod, service,
+    workload,
 };
 
 /// The kinds that [`explain`] supports.
@@ -163,13 +164,19 @@ pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation
     let Finding {
         verdict,
         cause,
-        details,
+        mut details,
         mut advice,
         is_advice_complete,
         mut involved,
         logs: mut wanted,
         ..
     } = finding;
+    if let Some(outdated) = outdated::find(view, &object) {
+        details.push(outdated.detail);
+        if !is_advice_complete {
+            advice.push(outdated.advice);
+        }
+    }
     let subject = title(&object);
     involved.insert(0, object);
     let mut changes = Vec::new();

@@ -21,6 +21,7 @@ mod ingress;
 mod loopback;
 mod members;
 mod node;
+mod outdated;
 mod overload;
 mod overview;
 mod pod;

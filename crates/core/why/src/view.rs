@@ -159,6 +159,20 @@ impl<'a> AuthorizedView<'a> {
         Ok(self.view.object(&key).map(|object| read(object, FIELDS)))
     }
 
+    /// Gets an object that only a remark needs, so a denied read is not reported.
+    pub(crate) fn if_allowed(
+        &self,
+        resource: GroupResource,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Value> {
+        let key = ObjectKey::new(resource, namespace, name);
+        if !(self.permission)(&key) {
+            return None;
+        }
+        self.object(key.resource, namespace, name).ok()?
+    }
+
     /// Lists the objects in a namespace, or in all namespaces if `namespace` is empty.
     pub(crate) fn list(
         &self,
