@@ -26,6 +26,7 @@ tests! {
     dev_takes_back_a_crashing_version_even_if_the_next_build_fails: [],
     a_version_that_panics_after_bind_does_not_replace_the_working_one: [WasmTargets],
     an_image_that_is_imported_again_rolls_out_and_an_internal_service_has_no_node_port: [],
+    dev_applies_migrations_before_the_first_version_and_when_one_is_added: [],
     dev_cleans_up_when_its_terminal_closes: [],
     dev_watches_a_file_that_is_built_elsewhere: [],
     only_its_own_namespace_uses_lists_or_removes_an_uploaded_image: [],
@@ -381,6 +382,25 @@ fn dev_takes_back_a_crashing_version_even_if_the_next_build_fails() {
     until_contains("no database", || dev.output());
     dev.edit(b"");
     until_contains("Going back to the last one", || dev.output());
+}
+
+fn dev_applies_migrations_before_the_first_version_and_when_one_is_added() {
+    // Without a cluster, the command starts one in memory.
+    for cluster in [Cluster::up(), Cluster::not_started()] {
+        fs::create_dir(cluster.path("migrations")).expect("a directory is created");
+        cluster.write("migrations/1_items.sql", "CREATE TABLE items (name)");
+        fs::write(cluster.path("web.wasm"), web(1)).expect("it is written");
+        let options = ["--file", "../web.wasm", "--migrations", "../migrations"];
+        let dev = Dev::start(&cluster, &options);
+        let output = dev.output();
+        let (before, _) = output.split_once("web-dev created").expect(&output);
+        assert!(before.contains("Applied 1_items.sql"), "{output}");
+
+        cluster.write("price.sql", "ALTER TABLE items ADD price");
+        let added = cluster.path("migrations/2_price.sql");
+        fs::rename(cluster.path("price.sql"), added).expect("it is moved");
+        until_contains("Applied 2_price.sql", || dev.output());
+    }
 }
 
 fn dev_cleans_up_when_its_terminal_closes() {

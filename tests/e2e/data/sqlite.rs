@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::harness::{Advice, Cluster, User, eventually, machines, test_guest};
+use crate::harness::{Advice, Cluster, CommandOutput, User, eventually, machines, test_guest};
 use crate::membership::workers::worker;
 use crate::tests;
 
@@ -20,6 +20,9 @@ tests! {
     a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import: [Kubectl],
     a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_it: [WasmTargets, Python("sqlite3")],
     the_migrations_of_another_tool_are_neither_undone_nor_repeated: [],
+    a_first_release_migrates_before_its_workload_exists: [],
+    a_bad_migration_is_undone_from_the_kept_files: [],
+    a_migration_whose_database_cannot_be_kept_needs_force: [],
     a_new_constraint_prints_no_table: [],
     a_large_export_imports_unchanged_and_a_refused_file_changes_nothing: [],
     the_roles_admin_and_edit_may_use_their_databases_and_view_may_not: [],
@@ -164,6 +167,61 @@ fn the_migrations_of_another_tool_are_neither_undone_nor_repeated() {
     cluster.write("goose/2_good.sql", "CREATE TABLE u (a)");
     cluster.write("goose/3_bad.sql", "DROP TABLE missing");
     assert!(migrate().fails().contains("applied before it: 2_good.sql"));
+}
+
+const API_CLAIM: &str = "sqlite.default.deployment.api.default";
+
+/// Adds a migration, and applies all of them to [`API_CLAIM`].
+fn migrate_api(cluster: &Cluster, file: &str, sql: &str, options: &[&str]) -> CommandOutput {
+    fs::create_dir_all(cluster.path("migrations")).unwrap();
+    cluster.write(&format!("migrations/{file}"), sql);
+    let claim = format!("pvc/{API_CLAIM}");
+    cluster.coracle(&[&["sql", &claim, "--migrations", "migrations"], options].concat())
+}
+
+const FIRST_MIGRATION: &str = "CREATE TABLE items AS SELECT 'tea' AS name";
+
+fn a_first_release_migrates_before_its_workload_exists() {
+    let cluster = Cluster::up();
+    let migrate = |options| migrate_api(&cluster, "1_items.sql", FIRST_MIGRATION, options);
+    assert!(migrate(&[]).fails().contains("not found"));
+    migrate(&["--create"]).ok();
+    assert!(migrate(&["--create"]).ok().contains("already has"));
+    let unnamed = ["sql", "pvc/api", "--migrations", "migrations", "--create"];
+    assert!(cluster.coracle(&unnamed).fails().contains("ACCOUNT.SCOPE"));
+
+    cluster.create_deployment("api", "coracle.dev/examples/web:v1");
+    let items = cluster.coracle(&["sql", "deployment/api", "SELECT name FROM items"]);
+    assert_eq!(items.ok().trim(), "name\ntea");
+}
+
+fn a_bad_migration_is_undone_from_the_kept_files() {
+    let cluster = Cluster::up();
+    // Neither an empty database nor one that needs no migration is kept.
+    for _ in 0..2 {
+        migrate_api(&cluster, "1_items.sql", FIRST_MIGRATION, &["--create"]).ok();
+    }
+    migrate_api(&cluster, "2_bad.sql", "DROP TABLE items", &[]).ok();
+    let id = super::kept_files::until_kept(&cluster, "replaced", 1).remove(0);
+    cluster
+        .coracle(&["volume", "restore", API_CLAIM, "--kept", &id, "--force"])
+        .ok();
+
+    let corrected = migrate_api(&cluster, "2_bad.sql", "ALTER TABLE items ADD price", &[]);
+    assert_eq!(corrected.ok().trim(), "Applied 2_bad.sql");
+}
+
+fn a_migration_whose_database_cannot_be_kept_needs_force() {
+    let cluster = Cluster::up();
+    migrate_api(&cluster, "1_items.sql", FIRST_MIGRATION, &["--create"]).ok();
+    // A file in the place of their directory leaves no room for kept files.
+    let volumes = cluster.data_dir().join("volumes");
+    let _ = fs::remove_dir(&volumes);
+    fs::write(volumes, "").unwrap();
+
+    let migrate = |options| migrate_api(&cluster, "2_drop.sql", "DROP TABLE items", options);
+    assert!(migrate(&[]).fails().contains("pass --force"));
+    assert_eq!(migrate(&["--force"]).ok().trim(), "Applied 2_drop.sql");
 }
 
 fn a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import() {

@@ -18,14 +18,17 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::Args;
 use coracle::ApplyOptions;
+use coracle_routes::table::MigrateDatabase;
+use coracle_routes::types::{DatabaseParameters, MigrationRequest};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::cluster::DevCluster;
 use self::project::Project;
-use self::scope::Role;
+use self::scope::{Role, Root};
 use self::watch::Sources;
 use crate::args::{ClusterSelector, WorkloadOptions};
+use crate::connection::Connection;
 use crate::failure;
 use crate::member_options::HostNetwork;
 use crate::program::images::{self, Program};
@@ -47,6 +50,9 @@ pub(crate) struct Dev {
     /// Do not watch this file or directory. Can be repeated
     #[arg(long, value_name = "PATH")]
     pub(crate) ignore: Vec<PathBuf>,
+    /// Apply the new .sql files of a directory to the program's SQLite database before each version
+    #[arg(long, value_name = "DIRECTORY")]
+    pub(crate) migrations: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) workload: WorkloadOptions,
     #[command(flatten)]
@@ -72,6 +78,7 @@ pub(crate) async fn run(dev: Dev) -> Result<()> {
     let mut session = Session {
         cluster: &cluster,
         options: &dev.workload,
+        migrations: dev.migrations.as_deref(),
         workload: None,
         starting: None,
         serving: None,
@@ -93,6 +100,7 @@ pub(crate) async fn run(dev: Dev) -> Result<()> {
 struct Session<'a> {
     cluster: &'a DevCluster,
     options: &'a WorkloadOptions,
+    migrations: Option<&'a Path>,
     /// `None` until the first build, whose program gives the workload its name.
     workload: Option<Workload<'a>>,
     /// The deployed version, until it is ready or the command gives up on it.
@@ -120,7 +128,9 @@ impl<'a> Session<'a> {
         let mut built = None;
         loop {
             if built.is_none() {
-                sources.watch(project.scope().await)?;
+                let mut scope = project.scope().await;
+                scope.extend(self.migrations.map(|it| Root::new(it, Role::Asset)));
+                sources.watch(scope)?;
                 let outcome = project.build().await;
                 built = outcome
                     .inspect_err(|error| terminal::error(&failure::indented(error)))
@@ -163,6 +173,9 @@ impl<'a> Session<'a> {
         };
         let workload = self.workload.insert(workload);
         let image = workload.prepare(&program).await?;
+        if let Some(directory) = self.migrations {
+            migrate(connection, workload, directory).await?;
+        }
         workload.deploy(connection, &image, Some(&program)).await?;
         Ok(Version {
             workload: workload.clone(),
@@ -241,4 +254,32 @@ impl<'a> Session<'a> {
             .await?;
         program.remove_images(connection).await
     }
+}
+
+/// Migrates the database `default` of a program whose Deployment may not exist yet.
+async fn migrate(connection: &Connection, workload: &Workload<'_>, directory: &Path) -> Result<()> {
+    let name = &workload.name;
+    let existing = workload.existing(connection).await?;
+    let (resource, name) = if existing.get("Deployment").is_null() {
+        ("pvc", format!("sqlite.default.deployment.{name}.default"))
+    } else {
+        workload.check_is_ours(&[existing.get("Deployment").clone()], &existing)?;
+        ("deployment", name.clone())
+    };
+    let target = DatabaseParameters {
+        namespace: workload.namespace.into(),
+        resource: resource.into(),
+        name,
+        database: None,
+    };
+    let request = MigrationRequest {
+        migrations: super::sql::migrations::read(directory)?,
+        create: true,
+        force: false,
+    };
+    let response = connection.call(MigrateDatabase, &target, &request).await?;
+    for name in &response.applied {
+        print_line(&format!("Applied {name}"));
+    }
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! `coracle sql`: runs statements and migrations in a SQLite database, or imports or exports it.
 
-mod migrations;
+pub(super) mod migrations;
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _};
@@ -39,6 +39,12 @@ pub(crate) struct Sql {
     /// Apply the .sql files of a directory that the database lacks, in the order of their versions
     #[arg(long, group = "action", value_name = "DIRECTORY")]
     migrations: Option<PathBuf>,
+    /// Create the claim sqlite.ACCOUNT.SCOPE.LABEL for the migrations, if its workload has not yet
+    #[arg(long, conflicts_with_all = ["statements", "file", "export", "import"])]
+    create: bool,
+    /// Migrate without first keeping a copy of the database
+    #[arg(long, conflicts_with_all = ["statements", "file", "export", "import"])]
+    force: bool,
     /// Write a consistent copy of the database to a new file, or to stdout with -
     #[arg(long, group = "action", value_name = "FILE")]
     export: Option<PathBuf>,
@@ -78,7 +84,12 @@ pub(crate) async fn run(sql: Sql) -> Result<()> {
         return imported.with_context(|| format!("cannot import {}", file.display()));
     }
     if let Some(directory) = &sql.migrations {
-        return migrate(&connection, &target, directory, sql.output).await;
+        let request = MigrationRequest {
+            migrations: migrations::read(directory)?,
+            create: sql.create,
+            force: sql.force,
+        };
+        return migrate(&connection, &target, &request, sql.output).await;
     }
     let text = match &sql.file {
         Some(file) => read(file)?,
@@ -179,13 +190,10 @@ fn check_is_self_contained(file: &Path) -> Result<()> {
 async fn migrate(
     connection: &Connection,
     target: &DatabaseParameters,
-    directory: &Path,
+    request: &MigrationRequest,
     output: Option<Output>,
 ) -> Result<()> {
-    let request = MigrationRequest {
-        migrations: migrations::read(directory)?,
-    };
-    let response = connection.call(MigrateDatabase, target, &request).await?;
+    let response = connection.call(MigrateDatabase, target, request).await?;
     if let Some(output) = output {
         print_documents(output, &[json!(response)]);
     } else if response.applied.is_empty() {

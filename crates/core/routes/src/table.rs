@@ -201,6 +201,8 @@ routes! {
         slot: Slot::Stream,
     }
     /// Applies the migrations that a database lacks, each in a transaction.
+    ///
+    /// A database with tables is kept first. If that fails, the response is 507.
     MigrateDatabase: POST "/namespaces/{namespace}/{resource}/{name}/migrations"
         (DatabaseParameters, Json<MigrationRequest>) -> Json<AppliedMigrations> {
         permission: Permission::Databases { verb: "update" },

@@ -150,6 +150,16 @@ impl Claim {
         &self.key.name
     }
 
+    /// Returns the same claim, but one that is created if it is missing. Returns `None` if its name
+    /// does not say whose it is.
+    pub fn on_demand(self) -> Option<Self> {
+        if self.origin.is_some() {
+            return Some(self);
+        }
+        let (owner, label) = Owner::of_claim_name(self.name())?;
+        Some(Self::new(&self.key.namespace, owner, &label))
+    }
+
     /// Returns the same claim, but one that is not created if it is missing.
     #[must_use]
     pub fn existing(self) -> Self {

@@ -23,4 +23,4 @@ pub use claim::Claim;
 pub use coracle_volume::Volumes;
 pub use engine::{OpenDatabases, VirtualTime};
 pub use gateway::{Connection, Gateway, Member, Peer};
-pub use migration::{Migration, MigrationError, migrate};
+pub use migration::{Migration, MigrationError, migrate, migration_risks_data};

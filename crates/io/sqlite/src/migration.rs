@@ -1,6 +1,6 @@
 //! Ordered migrations. The database records the ones that it has, so each runs once.
 
-use coracle_runtime::{DatabaseConnection as _, DatabaseError, SqlValue};
+use coracle_runtime::{DatabaseConnection as _, DatabaseError, DatabaseFuture, SqlValue};
 use futures_util::future::BoxFuture;
 use sha2::{Digest as _, Sha256};
 
@@ -15,6 +15,8 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS coracle_migrations (
     applied_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP
 )";
 const FIND: &str = "SELECT name, sha256 FROM coracle_migrations WHERE position = ?";
+const ANY_TABLE: &str = "SELECT 1 FROM sqlite_schema LIMIT 1";
+const HISTORY: &str = "SELECT 1 FROM sqlite_schema WHERE name = 'coracle_migrations'";
 const RECORD: &str = "INSERT INTO coracle_migrations (position, name, sha256) VALUES (?, ?, ?)";
 const VIOLATIONS: &str = "SELECT \"table\" FROM pragma_foreign_key_check LIMIT 1";
 /// Finds a table in which another tool records the migrations that it has applied.
@@ -101,6 +103,26 @@ pub fn migrate(
             }
         }
         Ok(applied)
+    })
+}
+
+/// Returns whether the database has tables, and fewer migrations than `count`.
+///
+/// # Errors
+///
+/// Fails if the database cannot be read.
+pub fn migration_risks_data(connection: &mut Connection, count: usize) -> DatabaseFuture<'_, bool> {
+    Box::pin(async move {
+        let tables = connection.execute(ANY_TABLE.into(), Vec::new()).await?;
+        if count == 0 || tables.rows.is_empty() {
+            return Ok(false);
+        }
+        let history = connection.execute(HISTORY.into(), Vec::new()).await?;
+        if history.rows.is_empty() {
+            return Ok(true);
+        }
+        let last = vec![SqlValue::Integer(count as i64)];
+        Ok(connection.execute(FIND.into(), last).await?.rows.is_empty())
     })
 }
 

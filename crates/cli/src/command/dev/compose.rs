@@ -34,7 +34,7 @@ pub(super) async fn run(dev: &Dev, path: PathBuf) -> Result<()> {
         ..WorkloadOptions::default()
     };
     ensure!(
-        dev.build.is_none() && dev.workload == names_only,
+        dev.build.is_none() && dev.migrations.is_none() && dev.workload == names_only,
         "a Compose file says how its services are built and run, so remove those options, or choose another --file"
     );
     let paths = [path];

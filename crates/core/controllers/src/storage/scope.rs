@@ -131,19 +131,23 @@ impl Owner {
 
     /// Returns whose database a claim holds, and its label, if pods can open it.
     pub fn of_database(claim: &Object) -> Option<(Self, String)> {
-        let name = &*claim.key().name;
-        let Some((owner, label)) = name.rsplit_once('.') else {
+        Self::of_claim_name(&claim.key().name).or_else(|| {
             let origin = origin_of(claim)?;
-            let owner = Self::named(
-                origin["serviceAccount"].as_str()?,
-                origin["scope"].as_str()?,
-            );
+            let account = origin["serviceAccount"].as_str()?;
+            let owner = Self::named(account, origin["scope"].as_str()?);
             let label = origin["label"].as_str()?.to_owned();
-            return owner.may_open(claim).then_some((owner, label));
-        };
+            owner.may_open(claim).then_some((owner, label))
+        })
+    }
+
+    /// The inverse of [`Self::readable_claim_name`].
+    pub fn of_claim_name(name: &str) -> Option<(Self, String)> {
+        let (owner, label) = name.rsplit_once('.')?;
         let owner = owner.strip_prefix(DATABASE_PREFIX)?.strip_prefix('.')?;
         let (account, scope) = owner.split_once('.').unwrap_or((owner, ""));
-        Some((Self::named(account, scope), label.to_owned()))
+        let owner = Self::named(account, scope);
+        let is_valid = owner.readable_claim_name(label).as_deref() == Some(name);
+        is_valid.then(|| (owner, label.to_owned()))
     }
 
     pub fn of_pod(view: &View, pod: &Object) -> Self {

@@ -77,6 +77,13 @@ pub struct Blob {
 pub struct MigrationRequest {
     /// The migrations in order, including those that the database already has.
     pub migrations: Vec<MigrationScript>,
+    /// Whether to create a missing claim whose name is `sqlite.ACCOUNT.SCOPE.LABEL` or
+    /// `sqlite.ACCOUNT.LABEL`, so that a first release can migrate before its workload exists.
+    #[serde(default)]
+    pub create: bool,
+    /// Whether to migrate without first keeping a copy of the database.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// One migration.

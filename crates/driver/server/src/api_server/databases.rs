@@ -90,14 +90,28 @@ impl Databases {
         })
     }
 
+    /// Migrates a database. If that changes one with tables, `keep` saves its files first.
     pub(crate) async fn migrate(
         &self,
-        claim: Claim,
+        mut claim: Claim,
         user: &UserInfo,
         request: MigrationRequest,
+        keep: BoxFuture<'_, Result<(), Status>>,
     ) -> Result<AppliedMigrations, Status> {
         self.refuse_deleted(&claim)?;
-        let connection = self.connect(claim, user).await?;
+        if request.create {
+            let unnamed = "only a claim called sqlite.ACCOUNT.SCOPE.LABEL or sqlite.ACCOUNT.LABEL can be created";
+            claim = claim
+                .on_demand()
+                .ok_or_else(|| Status::bad_request(unnamed))?;
+        }
+        let mut connection = self.connect(claim, user).await?;
+        let count = request.migrations.len();
+        let risks_data = coracle_sqlite::migration_risks_data(&mut connection, count).await;
+        // The copy is of one moment, so writers need not wait for it.
+        if risks_data.map_err(|error| status(&error, &error))? && !request.force {
+            keep.await?;
+        }
         let migrations = request.migrations.into_iter().map(|script| Migration {
             name: script.name,
             sql: script.sql,

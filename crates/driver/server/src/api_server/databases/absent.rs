@@ -67,6 +67,7 @@ impl Databases {
         claim: Claim,
         _: &UserInfo,
         _: MigrationRequest,
+        _: BoxFuture<'_, Result<(), Status>>,
     ) -> Result<AppliedMigrations, Status> {
         match claim {}
     }

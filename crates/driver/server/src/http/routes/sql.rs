@@ -6,6 +6,7 @@ use coracle_api::{ObjectKey, Status};
 use coracle_routes::table::{ImportDatabase, MigrateDatabase, RunSql};
 use coracle_routes::types::Empty;
 use futures_util::TryFutureExt as _;
+use futures_util::future::BoxFuture;
 
 use super::{Incoming, Outcome, decode, reply};
 use crate::api_server::databases;
@@ -24,7 +25,15 @@ impl Incoming<'_> {
         let user = &self.request.user;
         let claim = self.database()?;
         let request = decode(MigrateDatabase, bytes)?;
-        let applied = self.server.api.databases.migrate(claim, user, request);
+        let keep = self.keep(
+            &claim,
+            "; make room, or pass --force to migrate without a copy",
+        );
+        let applied = self
+            .server
+            .api
+            .databases
+            .migrate(claim, user, request, keep);
         Ok(reply(MigrateDatabase, &Box::pin(applied).await?))
     }
 
@@ -40,13 +49,7 @@ impl Incoming<'_> {
         let claim = self.database()?;
         let length = content_length(self.parts)?;
         let file = body.parts(self.server)?;
-        let namespace = self.parameters(ImportDatabase).namespace;
-        let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &namespace, claim.name());
-        let keeping = self.server.api.volumes().keep_files_of(key);
-        let keep = Box::pin(keeping.map_err(|error| {
-            let message = format!("the present database cannot be kept, so it stays: {error}");
-            Status::failure(507, None, message)
-        }));
+        let keep = self.keep(&claim, "");
         Box::pin(
             self.server
                 .api
@@ -55,6 +58,22 @@ impl Incoming<'_> {
         )
         .await?;
         Ok(reply(ImportDatabase, &Empty {}))
+    }
+
+    /// Returns a future that keeps a database's present files, and refuses the request otherwise.
+    fn keep(
+        &self,
+        claim: &databases::Claim,
+        remedy: &'static str,
+    ) -> BoxFuture<'static, Result<(), Status>> {
+        let namespace = self.parameters(RunSql).namespace;
+        let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &namespace, claim.name());
+        let keeping = self.server.api.volumes().keep_files_of(key);
+        Box::pin(keeping.map_err(move |error| {
+            let message =
+                format!("the present database cannot be kept, so it stays: {error}{remedy}");
+            Status::failure(507, None, message)
+        }))
     }
 
     /// Checks what all routes for databases require, and returns the authorized claim.
