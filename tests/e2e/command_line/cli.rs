@@ -272,12 +272,11 @@ fn images_can_be_managed_without_a_cluster(cluster: &Cluster) {
             .starts_with("image job:v1 imported (sha256:")
     );
     assert!(listed(image(&["ls"])).contains("job:v1 "));
-    assert_eq!(image(&["rm", "job:v1"]).ok(), "image job:v1 removed\n");
+    assert!(image(&["rm", "job:v1"]).fails().contains("pass --force"));
+    let remove = || image(&["rm", "job:v1", "--force"]);
+    assert_eq!(remove().ok(), "image job:v1 removed\n");
     assert!(!listed(image(&["ls"])).contains("job:v1 "));
-    assert_eq!(
-        image(&["rm", "job:v1"]).fails(),
-        "error: image \"job:v1\" not found\n"
-    );
+    assert_eq!(remove().fails(), "error: image \"job:v1\" not found\n");
 }
 
 /// The same pods run again, and the earlier writes survive.

@@ -17,6 +17,7 @@ tests! {
     an_image_is_imported_as_advised: [],
     an_ingress_is_corrected_as_advised: [Kubectl],
     a_service_is_corrected_as_why_advises: [Kubectl],
+    pods_are_started_and_given_a_new_secret_as_why_advises: [Kubectl],
     a_compose_project_is_listed_read_and_cleaned_up_as_advised: [Compose, DockerEngine],
     the_name_servers_of_a_compose_project_move_to_the_member_as_advised: [Compose, Program("dig")],
 }
@@ -122,6 +123,38 @@ fn a_service_is_corrected_as_why_advises() {
     command.env("KUBE_EDITOR", "sed -i.old /targetPort/s/8081/8080/");
     finish(command).ok();
     assert!(!explain().contains("targetPort"));
+}
+
+fn pods_are_started_and_given_a_new_secret_as_why_advises() {
+    let cluster = with_idle_image();
+    cluster.create("secret/login", json!({"stringData": {"PASSWORD": "old"}}));
+    let labels = json!({"app": "web"});
+    let sources = json!([{"secretRef": {"name": "login"}}]);
+    let container = json!({"name": "main", "image": IMAGE, "envFrom": sources});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
+    let spec = json!({"replicas": 0, "selector": {"matchLabels": labels}, "template": template});
+    cluster.create("deployment/web", json!({"spec": spec}));
+    let spec = json!({"selector": labels, "ports": [{"port": 80}]});
+    cluster.create("service/web", json!({"spec": spec}));
+
+    let scale = Advice::awaited(|| why(&cluster, "service/web"), "Start a pod.");
+    scale.run(&cluster).ok();
+    cluster.until_ready("deployment/web");
+
+    // A change within the second of the pod's start is not noticed, so this repeats it.
+    let mut changes = 0;
+    let change = || {
+        changes += 1;
+        let data = json!({"PASSWORD": format!("new-{changes}")});
+        cluster.patch("secret/login", json!({"stringData": data}));
+        why(&cluster, "deployment/web")
+    };
+    let restart = Advice::awaited(change, "Replace the pods to give them");
+    restart.run(&cluster).ok();
+    eventually("no pod has the old values", || {
+        let text = why(&cluster, "deployment/web");
+        (!text.contains("secret/login")).then_some(()).ok_or(text)
+    });
 }
 
 fn a_compose_project_is_listed_read_and_cleaned_up_as_advised() {
