@@ -41,6 +41,7 @@ pub(crate) mod manifest;
 pub(crate) mod member;
 pub(crate) mod member_options;
 pub(crate) mod members;
+pub(crate) mod migrations;
 pub(crate) mod object;
 pub(crate) mod output;
 pub(crate) mod program;

@@ -170,7 +170,7 @@ fn running_again_keeps_what_was_patched() {
 
     run("--replicas 2").ok();
     assert_eq!(idle_container(&cluster), container);
-    assert!(run("--unset env=A").fails().contains("kubectl edit"));
+    assert!(run("--unset env=A").fails().contains("another tool"));
 }
 
 fn the_image_of_a_running_program_is_not_removed() {

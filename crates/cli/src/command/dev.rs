@@ -273,7 +273,7 @@ async fn migrate(connection: &Connection, workload: &Workload<'_>, directory: &P
         database: None,
     };
     let request = MigrationRequest {
-        migrations: super::sql::migrations::read(directory)?,
+        migrations: crate::migrations::read(directory)?,
         create: true,
         force: false,
     };

@@ -1,7 +1,5 @@
 //! `coracle sql`: runs statements and migrations in a SQLite database, or imports or exports it.
 
-pub(super) mod migrations;
-
 use std::fs::File;
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
@@ -18,6 +16,7 @@ use serde_json::{Value, json};
 use crate::args::{ClusterSelector, NamespaceOption, Output};
 use crate::connection::{self, Connection, Upload};
 use crate::failure::advised;
+use crate::migrations;
 use crate::object::Object;
 use crate::output::Destination;
 use crate::terminal::{confirm, print_documents, print_line, table};

@@ -3,13 +3,13 @@
 use coracle_api::annotations::calls::INSTANCES;
 use coracle_api::annotations::initialize::INITIALIZE;
 use coracle_api::annotations::outgoing::{KEY_VALUE_SCOPE, KEY_VALUE_SERVER};
-use coracle_api::json::items;
 use coracle_api::storage::REPLICATED_CLASS;
-use coracle_api::typed::{self, PersistentVolumeClaim};
+use coracle_api::typed::{self, EnvFromSource, PersistentVolumeClaim};
 use coracle_api::workload::pod::{FUEL, escape_references};
 use coracle_compose::image_volumes::fill;
 use coracle_compose::main_container;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
 use super::images::is_in;
 use super::workload::{CLAIM, Existing, MANAGED_BY, Manager, Workload};
@@ -128,11 +128,9 @@ impl Workload<'_> {
         let service = json!({"name": self.name, "port": {"number": self.port}});
         let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": service}});
         // An apply replaces the whole list, including the rules that the user has added.
-        let added = items(&existing.get("Ingress")["spec"], "rules")
-            .iter()
-            .skip(1);
+        let added = ingress_rules(existing.get("Ingress")).into_iter().skip(1);
         let mut rules = vec![json!({"host": host, "http": {"paths": [path]}})];
-        rules.extend(added.cloned());
+        rules.extend(added.map(|rule| json!(rule)));
         let spec = json!({"rules": rules});
         self.object("networking.k8s.io/v1", "Ingress", spec)
     }
@@ -268,22 +266,43 @@ pub(crate) fn share_data(template: &mut Value, workload: &Value, default_scope: 
 }
 
 /// Returns the Secret of an entry of `envFrom`, if `--secret NAME` would write that entry.
-pub(super) fn whole_secret(source: &Value) -> Option<&str> {
-    let name = source["secretRef"]["name"].as_str()?;
-    (*source == json!({"secretRef": {"name": name}})).then_some(name)
+pub(super) fn whole_secret(source: EnvFromSource<'_>) -> Option<&str> {
+    let name = source.secret_ref().name();
+    (*source.json() == json!({"secretRef": {"name": name}})).then_some(name)
 }
 
 /// Adds the entries of `envFrom` that the user has written, because an apply replaces the list.
 fn with_added_sources(secrets: Vec<Value>, existing: &Existing) -> Vec<Value> {
-    let current = items(main_container(existing.get("Deployment")).json(), "envFrom");
+    let current = main_container(existing.get("Deployment")).env_from().json();
     let mut sources = current.to_vec();
-    sources.retain(|source| whole_secret(source).is_none() || secrets.contains(source));
+    sources.retain(|it| whole_secret(EnvFromSource(it)).is_none() || secrets.contains(it));
     sources.extend(secrets.into_iter().filter(|it| !current.contains(it)));
     sources
 }
 
+#[derive(Deserialize, Serialize)]
+pub(super) struct IngressRule {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) host: Option<String>,
+    #[serde(flatten)]
+    rest: Map<String, Value>,
+}
+
+/// Returns the rules of an Ingress, which may be null.
+pub(super) fn ingress_rules(ingress: &Value) -> Vec<IngressRule> {
+    #[derive(Deserialize)]
+    struct Ingress {
+        spec: Spec,
+    }
+    #[derive(Deserialize)]
+    struct Spec {
+        rules: Vec<IngressRule>,
+    }
+    Ingress::deserialize(ingress).map_or_default(|ingress| ingress.spec.rules)
+}
+
 /// Sets a field to a list, unless the list is empty.
-fn set_list(object: &mut Value, field: &str, list: &[impl serde::Serialize]) {
+fn set_list(object: &mut Value, field: &str, list: &[impl Serialize]) {
     if !list.is_empty() {
         object[field] = json!(list);
     }

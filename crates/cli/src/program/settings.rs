@@ -6,13 +6,12 @@
 use anyhow::{Result, ensure};
 use coracle_api::annotations::calls::INSTANCES;
 use coracle_api::annotations::initialize::INITIALIZE;
-use coracle_api::json::{items, text};
-use coracle_api::typed;
+use coracle_api::typed::{self, PodSpec, StringMap};
 use coracle_api::workload::pod::{FUEL, escape_references};
 use coracle_compose::{main_container, pod_of};
 use serde_json::Value;
 
-use super::objects::{PORT_NAME, SECRET_VOLUME_PREFIX, whole_secret};
+use super::objects::{PORT_NAME, SECRET_VOLUME_PREFIX, ingress_rules, whole_secret};
 use super::volumes::current_mounts;
 use super::workload::{Existing, Manager};
 use crate::args::{Removals, Setting, Variable, WorkloadOptions};
@@ -63,7 +62,7 @@ impl Removals {
         let mut checked = checked.filter(|it| !matches!(it, Setting::Port | Setting::Volume));
         ensure!(
             !checked.any(remains),
-            "a setting of --unset stays, because it was changed with another tool; remove it with `kubectl edit`"
+            "a setting of --unset stays, because it was changed with another tool; remove it from the object with that tool"
         );
         Ok(())
     }
@@ -78,28 +77,26 @@ fn current(existing: &Existing) -> WorkloadOptions {
     let workload = typed::Workload(deployment);
     let annotations = workload.spec().template().metadata().annotations();
     let annotation = |name| annotations.get(name).map(str::to_owned);
-    let container = main_container(deployment).json();
-    let limits = &container["resources"]["limits"];
-    let limit = |name: &str| limits[name].as_str().map(str::to_owned);
-    let mut ports = items(container, "ports").iter();
-    let port = ports.find(|port| port["name"] == PORT_NAME);
-    let arguments = items(container, "args").iter().map(literal);
-    let variables = items(container, "env").iter();
-    let variables = variables.filter(|variable| variable["valueFrom"].is_null());
+    let container = main_container(deployment);
+    let limits = StringMap(container.resources().limits().json());
+    let limit = |name| limits.get(name).map(str::to_owned);
+    let port = container.ports().find(|port| port.name() == PORT_NAME);
+    let arguments = container.args().map(literal);
+    let variables = container.env().filter(|it| !it.value_from().exists());
     let variables = variables.filter_map(|variable| {
         Some(Variable {
-            name: text(variable, "name").to_owned(),
-            value: literal(&variable["value"])?,
+            name: variable.name().to_owned(),
+            value: literal(variable.value())?,
         })
     });
-    let host = own("Ingress").and_then(|ingress| ingress["spec"]["rules"][0]["host"].as_str());
+    let rule = own("Ingress").and_then(|ingress| ingress_rules(ingress).into_iter().next());
     let mut mounts = current_mounts(existing).into_iter();
     let volume = mounts.find(|mount| mount.claim == workload.metadata().name());
     WorkloadOptions {
         arguments: arguments.collect::<Option<_>>().unwrap_or_default(),
-        port: port.and_then(|port| port["containerPort"].as_u64()?.try_into().ok()),
+        port: port.and_then(|port| port.container_port().try_into().ok()),
         no_service: port.is_none() && existing.get("Service").is_null(),
-        host: host.map(str::to_owned),
+        host: rule.and_then(|rule| rule.host),
         env: variables.collect(),
         secret: secrets(deployment),
         memory: limit("memory"),
@@ -114,26 +111,25 @@ fn current(existing: &Existing) -> WorkloadOptions {
 
 /// Returns the text that was escaped into a value. One with a reference such as `$(NAME)` has none:
 /// another tool has written it, and an apply leaves it alone.
-fn literal(value: &Value) -> Option<String> {
-    let escaped = value.as_str().unwrap_or_default();
+fn literal(escaped: &str) -> Option<String> {
     let text = escaped.replace("$$", "$");
     (escape_references(&text) == escaped).then_some(text)
 }
 
 /// Returns the values of `--secret`. The volume of a mounted Secret is named after its position.
 fn secrets(deployment: &Value) -> Vec<String> {
-    let container = main_container(deployment).json();
-    let sources = items(container, "envFrom").iter();
-    let mut secrets: Vec<String> = sources.filter_map(whole_secret).map(Into::into).collect();
-    for volume in items(pod_of(deployment), "volumes") {
-        let position = text(volume, "name").strip_prefix(SECRET_VOLUME_PREFIX);
+    let container = main_container(deployment);
+    let whole = container.env_from().filter_map(whole_secret);
+    let mut secrets: Vec<String> = whole.map(Into::into).collect();
+    for volume in PodSpec(pod_of(deployment)).volumes() {
+        let position = volume.name().strip_prefix(SECRET_VOLUME_PREFIX);
         let position = position.and_then(|position| position.parse::<usize>().ok());
-        let mut mounts = items(container, "volumeMounts").iter();
+        let mut mounts = container.volume_mounts();
         if let Some(position) = position
-            && let Some(secret) = volume["secret"]["secretName"].as_str()
-            && let Some(mount) = mounts.find(|mount| mount["name"] == volume["name"])
+            && volume.secret().exists()
+            && let Some(mount) = mounts.find(|mount| mount.name() == volume.name())
         {
-            let option = format!("{secret}:{}", text(mount, "mountPath"));
+            let option = format!("{}:{}", volume.secret().secret_name(), mount.mount_path());
             secrets.insert(position.min(secrets.len()), option);
         }
     }

@@ -50,7 +50,7 @@ enum Refusal {
 }
 
 /// Returns the migrations of a directory in order, without the statements that undo them.
-pub(in crate::command) fn read(directory: &Path) -> Result<Vec<MigrationScript>> {
+pub(crate) fn read(directory: &Path) -> Result<Vec<MigrationScript>> {
     let names = list(directory).with_context(|| format!("cannot read {}", directory.display()))?;
     let refused = |name: &str| format!("no migration was applied because of {name}");
 
