@@ -2,7 +2,10 @@
 //!
 //! A database exists in memory only while it has sessions, and uses threads only while they have
 //! requests: one for all writers, one for all confirmations, and one for each running reader. A
-//! [brief] statement runs on its caller's thread instead, or among its client's [readers].
+//! [brief] statement runs on its guest's own thread instead, or among its client's [readers].
+//!
+//! No statement runs on a thread that serves anybody else, however small it looks. SQLite checks
+//! the time only between instructions, and a generated column can hide seconds of work in a few.
 
 mod brief;
 mod confirmations;
@@ -15,7 +18,6 @@ mod functions;
 mod handle;
 mod import;
 mod memory;
-mod nonblocking;
 mod pace;
 mod pages;
 mod pending;
@@ -48,7 +50,7 @@ pub(crate) use self::handle::SessionHandle;
 use self::memory::ClientMemory;
 pub(crate) use self::memory::{RECALLED, Reservation};
 use self::pace::CpuLimit;
-pub(crate) use self::pace::{Lender, STATEMENT_TIMEOUT};
+pub(crate) use self::pace::STATEMENT_TIMEOUT;
 use self::readers::Readers;
 pub(crate) use self::session::Session;
 use self::temporary::ClientFiles;

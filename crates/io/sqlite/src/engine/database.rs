@@ -77,15 +77,6 @@ impl Database {
         if self.files.is_replaced() {
             return Some(REPLACED.into());
         }
-        self.known_end_reason()
-    }
-
-    /// Like [`Self::end_reason`], without waiting for an import that is being committed. Nobody can
-    /// have seen that yet, so a query may still read the old files.
-    pub(super) fn known_end_reason(&self) -> Option<String> {
-        if self.files.is_known_replaced() {
-            return Some(REPLACED.into());
-        }
         // A volume that has a new writer fails every call.
         self.files
             .volume

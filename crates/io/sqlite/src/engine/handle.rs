@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::confirmations::{Confirmations, Waiter};
 use super::continuation::continue_here;
-use super::pace::{Lender, Pace};
+use super::pace::Pace;
 use super::queue::{Ticket, Turn, run_waiting_jobs};
 use super::readers::Reader;
 use super::session::{Admission, Need, WRITER_TIMEOUT};
@@ -47,12 +47,10 @@ pub(crate) struct SessionHandle {
     interrupt: InterruptHandle,
     /// The session's latest place among the writers.
     ticket: Option<Ticket>,
-    /// Tells whether the thread that polls a request may block.
+    /// Tells whether the thread that polls a request is set aside for the client.
     pub(crate) may_block: fn() -> bool,
     /// Where its brief queries run otherwise. `None` gives each a thread of its own.
     reader: Option<Arc<Reader>>,
-    /// Whose thread polls its requests.
-    lender: Lender,
     /// That of the next or the current request.
     barrier: Barrier,
 }
@@ -73,14 +71,12 @@ impl SessionHandle {
             ticket: None,
             may_block: || false,
             reader: None,
-            lender: Lender::Node,
             barrier: Barrier::New,
         }
     }
 
-    /// Lets brief queries do without a thread of their own. `lender` polls the requests.
-    pub(crate) fn share_reader_threads(&mut self, lender: Lender) {
-        self.lender = lender;
+    /// Lets brief queries do without a thread of their own.
+    pub(crate) fn share_reader_threads(&mut self) {
         // Under virtual time, there are no threads to save.
         if self.pace.virtual_time.is_none() {
             self.reader = Some(self.client.readers.assign(&self.database));
@@ -142,7 +138,6 @@ impl SessionHandle {
             let stepped = match need {
                 Need::Thread if std::mem::take(&mut may_be_brief) => self.step_briefly().await,
                 Need::Thread => self.step_on_own_thread(Admission::Unchanged).await,
-                Need::Queue => self.step_in_queue().await,
                 Need::Turn => self.step_in_turn().await,
                 // A step ends only after the confirmation that it needs.
                 Need::Confirmation | Need::Nothing => return self.session().take_reply(),
@@ -159,21 +154,17 @@ impl SessionHandle {
 
     async fn step_briefly(&self) -> Result<(), StepError> {
         if (self.may_block)() {
-            return self.step_on_caller(Admission::Borrowed).await;
+            return self.step_on_caller().await;
         }
         // Another connection knows neither its transaction nor its settings or temporary tables.
         let is_plain = self.session().can_look_new();
         match &self.reader {
-            Some(reader) if is_plain => {
-                let admission = Admission::Nonblocking(Arc::clone(reader), self.lender);
-                self.step_on_caller(admission).await
-            }
+            Some(reader) if is_plain => self.step_in_queue(reader).await,
             _ => self.step_on_own_thread(Admission::Unchanged).await,
         }
     }
 
-    async fn step_in_queue(&self) -> Result<(), StepError> {
-        let reader = self.reader.as_ref().expect("it has tried a reader");
+    async fn step_in_queue(&self, reader: &Arc<Reader>) -> Result<(), StepError> {
         let thread = self.client.thread().await?;
         let (waiter, done) = oneshot::channel();
         let step = self.step(waiter, Some(thread));
@@ -186,10 +177,10 @@ impl SessionHandle {
         Ok(done.await??)
     }
 
-    async fn step_on_caller(&self, admission: Admission) -> Result<(), StepError> {
+    async fn step_on_caller(&self) -> Result<(), StepError> {
         let (waiter, done) = oneshot::channel();
         // Other writers do not run on this thread.
-        drop(self.step(waiter, None).run(admission));
+        drop(self.step(waiter, None).run(Admission::Borrowed));
         Ok(done.await??)
     }
 

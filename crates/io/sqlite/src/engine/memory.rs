@@ -21,7 +21,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::MEMORY_MIN;
 use super::context::{Context, stack_used};
-use super::nonblocking;
 
 /// The bytes of stack beyond which a session's allocations fail, which ends its statement.
 ///
@@ -100,9 +99,6 @@ impl ClientMemory {
 
     /// Counts bytes toward the limit, and borrows them `copies` times.
     fn reserve(&self, bytes: usize, copies: u64) -> bool {
-        if !nonblocking::may_allocate(bytes) {
-            return false;
-        }
         let shortage = match self.loan.charge(&self.allowance, bytes as u64, copies) {
             Ok(()) => return true,
             Err(LoanError::Limit(_)) => None,

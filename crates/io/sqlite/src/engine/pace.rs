@@ -77,11 +77,11 @@ struct Running {
 
 /// Who lets a brief step use its thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lender {
-    /// A client in this process, which measures its own thread.
+pub(super) enum Lender {
+    /// A guest in this process, which measures its own thread.
     Caller,
-    /// A queue of [readers](super::readers), or the task of another member's stream.
-    Node,
+    /// A queue of [readers](super::readers).
+    Queue,
 }
 
 /// Whose thread a step runs on.

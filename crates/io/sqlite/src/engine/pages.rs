@@ -127,9 +127,6 @@ impl Pages {
         offset: u64,
         buffer: &mut [u8],
     ) -> Result<usize, FileError> {
-        if !super::nonblocking::may_block() {
-            return Err(FileError::NotPermitted);
-        }
         self.volume.read(inode, offset, buffer)
     }
 

@@ -2,8 +2,7 @@
 //!
 //! A thread for each query would have to be woken, and would start with cold caches. So would the
 //! query's own connection, whose pages every commit discards. One thread and one connection that
-//! work through a queue do that once for many queries. While the queue is idle, a query first tries
-//! that connection on its own task, which [must not block](super::nonblocking).
+//! work through a queue do that once for many queries.
 
 use std::sync::{Arc, LazyLock, Weak};
 

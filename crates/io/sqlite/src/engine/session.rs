@@ -24,7 +24,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::brief::{
-    BRIEF_BYTES_MAX, BRIEF_TIME_MAX, Shape, begins_with, is_one_query, may_be_brief,
+    BRIEF_BYTES_MAX, Shape, begins_with, is_one_query, may_be_brief,
 };
 use super::context::Context;
 use super::counters::Counters;
@@ -151,8 +151,6 @@ impl Supervision {
 pub(super) enum Need {
     /// Its next step can run on any thread.
     Thread,
-    /// It may be brief, but only on a thread that can block.
-    Queue,
     /// Its next step must follow the earlier writers.
     Turn,
     /// It has a reply, which may be sent once all that it wrote or saw is durable, and was current.
@@ -169,8 +167,6 @@ pub(super) enum Admission {
     Borrowed,
     /// Like `Borrowed`, but the thread and the connection are those of a queue.
     Queued(Arc<Reader>),
-    /// Like `Queued`, but on a thread that must not block.
-    Nonblocking(Arc<Reader>, Lender),
     Granted(Turn),
     /// It has waited too long, or was canceled.
     Refused,
@@ -396,7 +392,7 @@ impl Session {
             }
             other => other,
         };
-        let runs_here = !matches!(admission, Admission::Queued(_) | Admission::Nonblocking(..));
+        let runs_here = !matches!(admission, Admission::Queued(_));
         // Nothing has run yet, so the client can safely try in another session.
         if !self.has_run_statements()
             && let Some(reason) = self.prepare_connection(runs_here)
@@ -409,11 +405,8 @@ impl Session {
         let paced = self.context.pace.begin_step();
         let progress = match (&admission, &request) {
             (Admission::Refused, _) => Err(Failure::Locked),
-            (Admission::Borrowed, _) => self.try_briefly(&request, Lender::Caller, BRIEF_TIME_MAX),
+            (Admission::Borrowed, _) => self.try_briefly(&request, Lender::Caller),
             (Admission::Queued(reader), _) => Ok(self.try_in_queue(reader, &request)),
-            (Admission::Nonblocking(reader, lender), _) => {
-                Ok(self.try_nonblocking(reader, &request, *lender))
-            }
             (_, Request::Execute { sql, parameters }) => self.execute(sql, parameters),
             (_, Request::Script(sql)) => self.script(sql),
             (_, Request::Import(step)) => self.import(step),
@@ -434,11 +427,7 @@ impl Session {
 
     /// Prepares the connection for a request. Returns why the session has to end, if it has to.
     fn prepare_connection(&mut self, runs_here: bool) -> Option<String> {
-        let end_reason = if runs_here {
-            self.database.end_reason()
-        } else {
-            self.database.known_end_reason()
-        };
+        let end_reason = self.database.end_reason();
         if end_reason.is_some() {
             return end_reason;
         }

@@ -20,7 +20,6 @@ use rusqlite::{Connection, OpenFlags, ffi};
 use super::VirtualTime;
 use super::context::Context;
 use super::files::{File, Files, Hold, Role};
-use super::nonblocking;
 use super::temporary::{TemporaryError, TemporaryFile, TemporaryFiles};
 
 const NAME: &CStr = c"coracle-volume";
@@ -224,9 +223,6 @@ unsafe extern "C" fn open(
         // SAFETY: the pointer is writable.
         unsafe { granted.write(flags) };
     }
-    if !nonblocking::may_block() {
-        return ffi::SQLITE_CANTOPEN;
-    }
     // A temporary file has no name.
     if path.is_null()
         && let Some(files) = Context::with_current(|context| Arc::clone(&context.temporary))
@@ -310,7 +306,7 @@ extern "C" fn library_error(_: *mut ffi::sqlite3_vfs, _: c_int, _: *mut c_char) 
 
 /// SQLite sleeps to wait for another connection, but none could run meanwhile under virtual time.
 extern "C" fn sleep(_: *mut ffi::sqlite3_vfs, micros: c_int) -> c_int {
-    if VirtualTime::current().is_none() && nonblocking::may_block() {
+    if VirtualTime::current().is_none() {
         std::thread::sleep(Duration::from_micros(micros as u64));
     }
     micros

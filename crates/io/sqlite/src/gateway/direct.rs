@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Gateway;
 use super::local::{Local, TRANSACTION_IDLE_TIMEOUT, idle_for};
-use crate::engine::{Database, Lender, RECALLED, Reservation, may_be_brief};
+use crate::engine::{Database, RECALLED, Reservation, may_be_brief};
 use crate::protocol::{Open, Reply, Request, Target};
 
 /// Has one session after another, as a stream does. Dropping it or its request ends the session.
@@ -107,7 +107,7 @@ impl Direct {
             Ok(session) => Box::new(session),
             Err(reply) => return reply,
         };
-        session.handle().share_reader_threads(Lender::Caller);
+        session.handle().share_reader_threads();
         self.recent = Some(Arc::clone(&session.database));
         // The last session's watcher may not have ended yet.
         self.state = Arc::default();

@@ -17,7 +17,7 @@ use super::limits::granted_memory;
 use super::link::{Link, Profile, Source};
 use super::local::{Local, SESSION_IDLE_TIMEOUT, TRANSFER_TIMEOUT, idle_for};
 use super::pool::UNUSED_TIMEOUT;
-use crate::engine::{Continuable, Database, Lender, RECALLED};
+use crate::engine::{Continuable, Database, RECALLED};
 use crate::protocol::{
     Channel, Frame, OPEN_BYTES_MAX, Open, REQUEST_BYTES_MAX, Reply, Request, Target,
 };
@@ -136,7 +136,7 @@ impl Backend {
         match (peer, open.target.clone()) {
             (Peer::Member, Target::Volume { writer, client }) => {
                 let mut local = Local::open(gateway, writer, &client, open).await?;
-                local.handle().share_reader_threads(Lender::Node);
+                local.handle().share_reader_threads();
                 *recent = Some(Arc::clone(&local.database));
                 Ok(Self::Local(Box::new(local)))
             }

@@ -1,26 +1,22 @@
 //! The attempts to run a [brief](crate::engine::brief) statement without a thread of its own. One
 //! that does not succeed has no effect, and says what the statement needs next.
 
-use std::time::Duration;
-
 use rusqlite::Connection;
 
 use super::{Failure, Need, Progress, Session, Supervision, refresh_schema, supervise};
 use crate::engine::brief::{BRIEF_TIME_MAX, Shape};
-use crate::engine::nonblocking;
 use crate::engine::pace::Lender;
 use crate::engine::readers::Reader;
 use crate::protocol::{Parameters, Request};
 
 impl Session {
-    /// Runs a statement on a borrowed thread, for at most `time`.
+    /// Runs a statement on a borrowed thread, for at most [`BRIEF_TIME_MAX`].
     pub(super) fn try_briefly(
         &mut self,
         request: &Request,
         lender: Lender,
-        time: Duration,
     ) -> Result<Progress, Failure> {
-        self.context.pace.borrow_thread(lender, time);
+        self.context.pace.borrow_thread(lender, BRIEF_TIME_MAX);
         let progress = match request {
             Request::Execute { sql, parameters } => self.execute(sql, parameters),
             Request::Script(sql) => self.execute(sql, &Parameters::new(&[])),
@@ -39,40 +35,17 @@ impl Session {
         if slot.is_none() {
             *slot = self.database.connect(self.client.budget.limit()).ok();
         }
-        let outcome = self.try_on(&mut slot, request, Lender::Node, BRIEF_TIME_MAX);
+        let outcome = self.try_on(&mut slot, request);
         if outcome == Outcome::Failed {
             slot.take_if(|connection| refresh_schema(connection).is_err());
         }
         match outcome {
             Outcome::Finished => Progress::Finished,
-            Outcome::NotBrief | Outcome::Failed => self.start_again(Need::Thread),
+            Outcome::NotBrief | Outcome::Failed => self.start_again(),
         }
     }
 
-    /// Runs a query on a queue's connection, if that is free and has the pages in memory.
-    pub(super) fn try_nonblocking(
-        &mut self,
-        reader: &Reader,
-        request: &Request,
-        lender: Lender,
-    ) -> Progress {
-        let outcome = reader.connection.try_lock().and_then(|mut slot| {
-            nonblocking::run(|| self.try_on(&mut slot, request, lender, nonblocking::TIME_MAX))
-        });
-        match outcome {
-            Some(Outcome::Finished) => Progress::Finished,
-            Some(Outcome::NotBrief) => self.start_again(Need::Thread),
-            Some(Outcome::Failed) | None => self.start_again(Need::Queue),
-        }
-    }
-
-    fn try_on(
-        &mut self,
-        slot: &mut Option<Connection>,
-        request: &Request,
-        lender: Lender,
-        time: Duration,
-    ) -> Outcome {
+    fn try_on(&mut self, slot: &mut Option<Connection>, request: &Request) -> Outcome {
         let Some(other) = slot else {
             return Outcome::Failed;
         };
@@ -80,7 +53,7 @@ impl Session {
             return Outcome::Failed;
         }
         std::mem::swap(&mut self.connection, other);
-        let progress = self.try_briefly(request, lender, time);
+        let progress = self.try_briefly(request, Lender::Queue);
         std::mem::swap(&mut self.connection, other);
         let (shape, has_settings) = {
             let supervision = self.supervision.lock();
@@ -96,11 +69,11 @@ impl Session {
         }
     }
 
-    fn start_again(&mut self, need: Need) -> Progress {
+    fn start_again(&mut self) -> Progress {
         self.call.results.clear();
         self.release_result();
         *self.supervision.lock() = Supervision::default();
-        Progress::Paused(need)
+        Progress::Paused(Need::Thread)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Statements that run on their caller's thread.
 
 use super::*;
-use crate::engine::Lender;
 
 /// A session whose caller may block, with an open transaction.
 fn lending(node: &Node) -> SessionHandle {
@@ -70,7 +69,7 @@ fn an_endless_query_does_not_hold_up_the_queue_of_its_pods_other_queries() {
     let node = Node::new();
     let open = || {
         let mut session = node.open();
-        session.share_reader_threads(Lender::Node);
+        session.share_reader_threads();
         session
     };
     let mut endless = open();
@@ -96,7 +95,7 @@ fn an_endless_query_does_not_hold_up_the_queue_of_its_pods_other_queries() {
 fn a_query_in_a_queue_gives_what_its_own_connection_would() {
     let node = Node::new();
     let mut session = node.open();
-    session.share_reader_threads(Lender::Node);
+    session.share_reader_threads();
     let mut ask = |sql| text(execute(&mut session, sql, &[]));
     ask("CREATE TABLE t (a)");
     ask("INSERT INTO t (rowid, a) VALUES (5, 1)");
@@ -144,36 +143,29 @@ fn a_queue_serves_only_the_sessions_of_its_own_database() {
     );
 }
 
-/// A session whose caller must not block.
-fn nonblocking(node: &Node) -> SessionHandle {
+/// A session whose caller's thread also serves others.
+fn on_shared_thread(node: &Node) -> SessionHandle {
     let mut session = node.open();
-    session.share_reader_threads(Lender::Caller);
+    session.share_reader_threads();
     session
 }
 
 #[test]
-fn a_thread_that_must_not_block_runs_only_small_queries_whose_pages_are_in_memory() {
+fn no_query_runs_on_a_thread_that_serves_others() {
     let node = Node::new();
-    let schema = "CREATE TABLE warm (a); CREATE TABLE cold (a); CREATE TABLE large (a);
-        INSERT INTO warm VALUES (1); INSERT INTO cold VALUES (2);
-        INSERT INTO large VALUES (zeroblob(200000)); PRAGMA wal_checkpoint(TRUNCATE)";
+    let schema = "CREATE TABLE t (a, b AS (a LIKE '1')); INSERT INTO t VALUES (1)";
     run(&mut node.open(), schema);
-    let mut session = nonblocking(&node);
-    let mut twice = |sql| [(); 2].map(|()| try_here(&mut session, sql));
-    let here_from_the_second = |value: &str| [(value.into(), false), (value.into(), true)];
-    assert_eq!(twice("SELECT a FROM warm"), here_from_the_second("1"));
-    assert_eq!(twice("SELECT a FROM cold"), here_from_the_second("2"));
-    let large = twice("SELECT a || a || a = '' FROM large");
-    assert_eq!(large, [("0".into(), false), ("0".into(), false)]);
+    let mut session = on_shared_thread(&node);
+    // From the second time on, the pages are in memory.
+    for sql in ["SELECT a FROM t", "SELECT b FROM t"].repeat(2) {
+        assert_eq!(try_here(&mut session, sql), ("1".into(), false), "{sql}");
+    }
 
-    // A commit is seen at once, and a single query counts in a script too.
-    run(&mut node.open(), "UPDATE warm SET a = 3");
-    assert_eq!(try_here(&mut session, "SELECT a FROM warm").0, "3");
-    let script = send(
-        &mut session,
-        Request::Script("SELECT a FROM warm;\n".into()),
-    );
-    assert!(matches!(&script, Reply::Ran(ran) if ran.counters.cpu_nanos == 0));
+    // A commit is seen at once, and a single query may be a script.
+    run(&mut node.open(), "UPDATE t SET a = 3");
+    assert_eq!(try_here(&mut session, "SELECT a FROM t").0, "3");
+    let script = send(&mut session, Request::Script("SELECT a FROM t;\n".into()));
+    assert!(matches!(&script, Reply::Ran(ran) if ran.counters.cpu_nanos > 0));
     assert_eq!(text(script), "3");
     assert_eq!(run(&mut session, "SELECT 1; SELECT 2"), "1 2");
 }
@@ -181,14 +173,14 @@ fn a_thread_that_must_not_block_runs_only_small_queries_whose_pages_are_in_memor
 #[test]
 fn a_setting_after_a_query_does_not_reach_the_pods_other_connections() {
     let node = Node::new();
-    let mut other = nonblocking(&node);
+    let mut other = on_shared_thread(&node);
     run(
         &mut other,
         "CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)",
     );
     // There are fewer queues than cores, so one of these shares the other's.
     let cores = std::thread::available_parallelism().unwrap().get();
-    let mut sessions: Vec<_> = (0..cores).map(|_| nonblocking(&node)).collect();
+    let mut sessions: Vec<_> = (0..cores).map(|_| on_shared_thread(&node)).collect();
     for session in &mut sessions {
         execute(
             session,

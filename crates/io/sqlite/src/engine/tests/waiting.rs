@@ -243,7 +243,7 @@ fn no_row_error_or_export_reveals_a_commit_before_it_is_durable() {
     let placements: [fn(&mut SessionHandle); 3] = [
         |_| {},
         |session| session.may_block = || true,
-        |session| session.share_reader_threads(crate::engine::Lender::Caller),
+        SessionHandle::share_reader_threads,
     ];
     for begin in [None, Some("BEGIN"), Some("BEGIN IMMEDIATE")] {
         for (request, place) in requests
