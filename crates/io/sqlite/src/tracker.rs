@@ -2,7 +2,7 @@
 //!
 //! It keeps two invariants. A statement takes effect at most once, so it is sent again only if it
 //! certainly left nothing behind. And a transaction takes effect as a whole or not at all, so once
-//! its session is lost, every statement fails until the client ends it.
+//! it is lost with its session or to an error, every statement fails until the client ends it.
 //!
 //! This module is pure. `engine/tests/seeds.rs` runs it against real sessions under random faults.
 
@@ -142,11 +142,14 @@ impl Tracker {
     pub(crate) fn replied(&mut self, call: Call, reply: Reply, waited: Duration) -> Step {
         match reply {
             Reply::Ran(ran) => {
-                self.state = if ran.in_transaction {
-                    State::InTransaction
+                if ran.in_transaction {
+                    self.state = State::InTransaction;
+                } else if call.in_transaction && ran.result.is_err() {
+                    // Some errors make SQLite roll back by itself, and a guest cannot ask which.
+                    self.lose_transaction("one of its statements failed", call.control);
                 } else {
-                    State::Autocommit
-                };
+                    self.state = State::Autocommit;
+                }
                 Step::Return(ran.result.map(Output::Rows))
             }
             Reply::Chunk(bytes) => {

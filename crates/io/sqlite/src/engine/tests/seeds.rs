@@ -1,5 +1,5 @@
 //! Seeded runs of a client's [`Tracker`] against real sessions, while requests, replies, majorities
-//! and writers are lost.
+//! and writers are lost, and SQLite rolls transactions back.
 //!
 //! Every `INSERT` adds another number. In the end, the table must agree with what the client was
 //! told: no number twice, no transaction in part, nothing that failed, and all that succeeded.
@@ -47,6 +47,13 @@ const FAULTS: &[Fault] = &[
     Fault::Cancellation,
 ];
 
+/// SQLite rolls the whole transaction back when one of these fails.
+const FATAL_STATEMENTS: &[&str] = &[
+    "INSERT OR ROLLBACK INTO t VALUES (NULL)",
+    // This exceeds the client's memory.
+    "SELECT length(hex(zeroblob(8000000))) FROM t",
+];
+
 #[derive(Debug)]
 struct Transaction {
     numbers: Vec<u64>,
@@ -68,7 +75,7 @@ impl World {
         let mut rng = Rng::seeded(seed);
         let volume = Arc::new(MemoryVolume::with_capacity(16 * MIB));
         let node = Node::on(volume.clone());
-        run(&mut node.open(), "CREATE TABLE t (n)");
+        run(&mut node.open(), "CREATE TABLE t (n NOT NULL)");
         Self {
             fault_percent: 5 + rng.below(40),
             rng,
@@ -167,6 +174,10 @@ impl World {
             self.call("SAVEPOINT nested");
             let end = self.pick(&["ROLLBACK TO nested", "RELEASE nested"]);
             self.call(end);
+        }
+        if self.rng.below(8) == 0 {
+            let fatal = self.pick(FATAL_STATEMENTS);
+            self.call(fatal);
         }
         numbers.extend(self.insert().numbers);
         let mut told = self.call(end);
