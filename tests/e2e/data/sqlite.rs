@@ -5,7 +5,9 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::harness::{Advice, Cluster, CommandOutput, User, eventually, machines, test_guest};
+use crate::harness::{
+    Advice, Cluster, CommandOutput, Http, User, eventually, machines, test_guest,
+};
 use crate::membership::workers::worker;
 use crate::tests;
 
@@ -28,6 +30,7 @@ tests! {
     the_roles_admin_and_edit_may_use_their_databases_and_view_may_not: [],
     a_role_grants_one_database_and_one_verb: [],
     a_pod_on_a_worker_has_its_own_database_on_a_full_member: [WasmTargets, Members(2)],
+    a_long_statement_of_a_silent_machine_keeps_no_other_writer_waiting: [WasmTargets, Members(2)],
     consecutive_reads_on_every_member_see_all_earlier_commits: [WasmTargets, Members(3)],
     a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_partitions:
         [WasmTargets, Root, Namespaces, Cgroups, Program("mkfs.ext4"), Python("fcntl"), Alone],
@@ -390,6 +393,40 @@ fn a_pod_on_a_worker_has_its_own_database_on_a_full_member() {
     };
     assert_eq!(spill(3_000_000), "");
     assert!(spill(9_000_000).contains("may hold at most 4194304 bytes"));
+}
+
+fn a_long_statement_of_a_silent_machine_keeps_no_other_writer_waiting() {
+    let cluster = Cluster::up();
+    let shed = worker(&cluster, "shed");
+    fs::write(cluster.path("sqlite.wasm"), test_guest("examples/sqlite")).unwrap();
+    cluster
+        .coracle(&["image", "import", IMAGE, "sqlite.wasm"])
+        .ok();
+    cluster.create("pod/till", pod_on("shed"));
+    assert_eq!(
+        post(&cluster, "pods/till:8080/proxy/", "CREATE TABLE t (a)"),
+        ""
+    );
+    let sql = |statements| cluster.coracle(&["sql", "pod/till", statements]);
+
+    let endless = "BEGIN;\nINSERT INTO t VALUES ('silent');\n\
+        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
+    let path = "/api/v1/namespaces/default/pods/till:8080/proxy/";
+    let http = Http::without_retries(&cluster.kubeconfig());
+    std::thread::scope(|scope| {
+        scope.spawn(|| http.send("POST", path, "text/plain", endless.into()));
+        eventually("the transaction has the write lock", || {
+            let other = sql("BEGIN IMMEDIATE; COMMIT");
+            let is_locked = other.stderr.contains("database is locked");
+            is_locked.then_some(()).ok_or(other)
+        });
+        // Its kernel still answers, so the connection never breaks.
+        shed.send_signal("STOP");
+        let inserted = sql("INSERT INTO t VALUES ('other')");
+        shed.send_signal("CONT");
+        inserted.ok();
+    });
+    assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\nother");
 }
 
 fn consecutive_reads_on_every_member_see_all_earlier_commits() {

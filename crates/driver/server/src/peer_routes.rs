@@ -153,7 +153,7 @@ async fn answer(
         }
         #[cfg(feature = "wasm")]
         (Method::POST, "/call") => answer_call(&server, from, request.into_body()).await,
-        (Method::POST, DATABASES) => serve_databases(&server, None, request),
+        (Method::POST, DATABASES) => serve_databases(network, &server, from, request),
         (Method::POST, "/dial") => dial(network, &server, from, request).await,
         _ => Err((
             StatusCode::NOT_FOUND,
@@ -204,7 +204,7 @@ async fn serve_worker(
         "/dial" => dial(network, server, from, request).await,
         _ if network.is_worker() => Err((StatusCode::FORBIDDEN, workers::refused().message)),
         "/whereabouts" => locate_members(network, request).await,
-        DATABASES => serve_databases(server, Some(network.peer_table.name(from)), request),
+        DATABASES => serve_databases(network, server, from, request),
         worker::API => {
             let upgrade = upgrade_of(&mut request)?;
             let socket = tokio::net::TcpStream::connect(&server.api.options.advertise)
@@ -230,15 +230,16 @@ async fn serve_worker(
     }
 }
 
-/// Accepts a stream for sessions with databases. `worker` is `None` if a full member asks.
+/// Accepts a stream for sessions with databases.
 fn serve_databases(
+    network: &Network,
     server: &HttpServer,
-    worker: Option<String>,
+    from: MemberId,
     mut request: Request<Body>,
 ) -> HandlerResult {
     let upgrade = upgrade_of(&mut request)?;
     let transport = |stream| forward(upgrade, stream, || false);
-    let accepted = server.api.databases.accept(worker, transport);
+    let accepted = server.api.databases.accept(network, from, transport);
     accepted.map_err(failed)?;
     Ok(switching_protocols())
 }

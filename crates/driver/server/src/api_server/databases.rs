@@ -9,6 +9,8 @@ use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Status, UserInfo};
 use coracle_node_driver::node::Nodes;
+use coracle_peers::Network;
+use coracle_raft::MemberId;
 use coracle_routes::types::{
     AppliedMigrations, Blob, DatabaseParameters, MigrationRequest, SqlRequest, SqlResult,
     SqlResults, SqlRow,
@@ -48,18 +50,23 @@ impl Databases {
         Ok(Arc::<Gateway>::clone(&self.0))
     }
 
-    /// Serves another member over a stream that `transport` carries. `worker` is `None` for a full
-    /// member.
+    /// Serves another member over a stream that `transport` carries.
     #[expect(
         clippy::unnecessary_wraps,
         reason = "it fails in a build without SQLite"
     )]
     pub(crate) fn accept(
         &self,
-        worker: Option<String>,
+        network: &Network,
+        from: MemberId,
         transport: impl FnOnce(ByteStream) -> BoxFuture<'static, ()>,
     ) -> Result<(), DatabaseError> {
-        let peer = worker.map_or(Peer::Member, |node| Peer::Worker { node });
+        let node = network.peer_table.name(from);
+        let peer = if network.peer_table.is_full(from) {
+            Peer::Member { node }
+        } else {
+            Peer::Worker { node }
+        };
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
         let transport = transport(Box::pin(near.compat()));
         self.0.serve(Box::pin(far.compat()), transport, peer);

@@ -19,9 +19,9 @@ use crate::engine::STATEMENT_TIMEOUT;
 use crate::protocol::{Channel, Frame, Open, REPLY_BYTES_MAX, Reply, Request, Settings, Target};
 use crate::tracker::{RETRY, unexpected_reply};
 
-/// How often a waiting client checks that its writer is still the current one. A machine that is
-/// asleep closes no connections.
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How often each end of a session checks on the other while it waits. A machine that is asleep
+/// closes no connections.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the writer may take beyond the statement's own time, for a thread and a confirmation.
 const REPLY_MARGIN: Duration = Duration::from_mins(2);
 /// How recent a session's last reply must be for a connection to take it without a round trip. A

@@ -9,12 +9,12 @@ use coracle_engine::worker::is_own_pod;
 use coracle_runtime::{ByteStream, DatabaseError};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
 use super::limits::granted_memory;
-use super::link::{Link, Profile, Source};
+use super::link::{CHECK_INTERVAL, Link, Profile, Source};
 use super::local::{Local, SESSION_IDLE_TIMEOUT, TRANSFER_TIMEOUT, idle_for};
 use super::pool::UNUSED_TIMEOUT;
 use crate::engine::{Continuable, Database, RECALLED};
@@ -31,7 +31,7 @@ const RELAY_MARGIN: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub enum Peer {
     /// A full member, which has authorized its client.
-    Member,
+    Member { node: String },
     /// A worker, which may ask only for the databases of its own pods.
     Worker { node: String },
 }
@@ -52,72 +52,117 @@ impl Gateway {
     }
 }
 
-async fn serve_stream(gateway: Arc<Gateway>, mut channel: Channel, peer: Peer) -> io::Result<()> {
+async fn serve_stream(gateway: Arc<Gateway>, channel: Channel, peer: Peer) -> io::Result<()> {
+    let (Peer::Member { node } | Peer::Worker { node }) = &peer;
+    let mut client = RemoteClient {
+        gateway: &gateway,
+        node,
+        channel,
+    };
     // This keeps the last database's WAL index for the next session.
     let mut recent = None;
     loop {
         // The client closes an unused stream first, unless its machine is gone.
         let request = timeout(
             UNUSED_TIMEOUT * 4,
-            channel.receive::<Request>(OPEN_BYTES_MAX),
+            client.channel.receive::<Request>(OPEN_BYTES_MAX),
         );
         let Request::Open(open) = request.await?? else {
             return Ok(());
         };
         let opening = Backend::open(&gateway, &peer, open, &mut recent);
-        let mut backend = match unless_closed(&mut channel, opening).await? {
+        let mut backend = match client.while_waiting(opening).await? {
             Ok(backend) => backend,
-            Err(reply) => return respond(&mut channel, reply).await,
+            Err(reply) => return client.respond(reply).await,
         };
-        respond(&mut channel, Reply::Done).await?;
+        client.respond(Reply::Done).await?;
         let cancel = backend.cancellation();
         loop {
-            let patience = backend.patience();
-            let request = timeout(patience, channel.receive::<Request>(REQUEST_BYTES_MAX));
+            let request = client.next_request(&mut backend);
             let Some(request) = cancel.run_until_cancelled(request).await else {
                 drop(backend);
-                return respond(&mut channel, Reply::ended(RECALLED)).await;
+                return client.respond(Reply::ended(RECALLED)).await;
             };
-            let reply = match request {
-                Ok(Ok(Request::Close)) => break,
-                Ok(Ok(Request::Renew)) => {
+            let reply = match request? {
+                Ok(Request::Close) => break,
+                Ok(Request::Renew) => {
                     if backend.renew() {
                         continue;
                     }
                     return Ok(());
                 }
-                Ok(Ok(Request::ShareBarrier)) => {
+                Ok(Request::ShareBarrier) => {
                     backend.share_barrier();
                     continue;
                 }
-                Ok(request) => unless_closed(&mut channel, backend.handle(request?)).await?,
-                Err(_) => Reply::Ended(idle_for(patience)),
+                Ok(request) => client.while_waiting(backend.handle(request)).await?,
+                Err(farewell) => farewell,
             };
             if matches!(reply, Reply::Ended(_) | Reply::Lost(_)) {
                 drop(backend);
-                return respond(&mut channel, reply).await;
+                return client.respond(reply).await;
             }
-            respond(&mut channel, reply).await?;
+            client.respond(reply).await?;
             backend.release_result();
         }
         backend.close();
-        respond(&mut channel, Reply::Done).await?;
+        client.respond(Reply::Done).await?;
     }
 }
 
-async fn respond(channel: &mut Channel, reply: Reply) -> io::Result<()> {
-    let frame = Frame::new(&reply);
-    drop(reply);
-    timeout(TRANSFER_TIMEOUT, channel.send(&frame)).await?
+/// The other end of a stream. No wait that may hold a lock outlasts the silence of its machine,
+/// because the other writers wait too.
+struct RemoteClient<'a> {
+    gateway: &'a Gateway,
+    node: &'a str,
+    channel: Channel,
 }
 
-/// Runs `work`, but drops it if the client closes the stream. A client sends nothing while it waits
-/// for a reply.
-async fn unless_closed<T>(channel: &mut Channel, work: impl Future<Output = T>) -> io::Result<T> {
-    tokio::select! {
-        biased;
-        output = work => Ok(output),
-        () = channel.activity() => Err(io::ErrorKind::ConnectionAborted.into()),
+impl RemoteClient<'_> {
+    /// Returns the session's next request, or the reply that ends the session.
+    async fn next_request(&mut self, backend: &mut Backend) -> io::Result<Result<Request, Reply>> {
+        let patience = backend.patience();
+        let in_transaction = backend.in_transaction();
+        tokio::select! {
+            biased;
+            request = timeout(patience, self.channel.receive(REQUEST_BYTES_MAX)) => match request {
+                Ok(request) => request.map(Ok),
+                Err(_) => Ok(Err(Reply::Ended(idle_for(patience)))),
+            },
+            _ = until_silent(self.gateway, self.node), if in_transaction => {
+                Ok(Err(Reply::Ended(format!("node {:?} did not answer", self.node))))
+            }
+        }
+    }
+
+    async fn respond(&mut self, reply: Reply) -> io::Result<()> {
+        let frame = Frame::new(&reply);
+        drop(reply);
+        tokio::select! {
+            biased;
+            sent = timeout(TRANSFER_TIMEOUT, self.channel.send(&frame)) => sent?,
+            error = until_silent(self.gateway, self.node) => Err(error),
+        }
+    }
+
+    /// Runs `work`, but drops it if the client no longer waits for it. A client sends nothing
+    /// meanwhile, so any activity is the end of its stream.
+    async fn while_waiting<T>(&mut self, work: impl Future<Output = T>) -> io::Result<T> {
+        tokio::select! {
+            biased;
+            output = work => Ok(output),
+            () = self.channel.activity() => Err(io::ErrorKind::ConnectionAborted.into()),
+            error = until_silent(self.gateway, self.node) => Err(error),
+        }
+    }
+}
+
+async fn until_silent(gateway: &Gateway, node: &str) -> io::Error {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if gateway.member().is_ok_and(|it| it.is_unresponsive(node)) {
+            return io::ErrorKind::TimedOut.into();
+        }
     }
 }
 
@@ -134,7 +179,7 @@ impl Backend {
         recent: &mut Option<Arc<Database>>,
     ) -> Result<Self, Reply> {
         match (peer, open.target.clone()) {
-            (Peer::Member, Target::Volume { writer, client }) => {
+            (Peer::Member { .. }, Target::Volume { writer, client }) => {
                 let mut local = Local::open(gateway, writer, &client, open).await?;
                 local.handle().share_reader_threads();
                 *recent = Some(Arc::clone(&local.database));
@@ -161,6 +206,13 @@ impl Backend {
         match self {
             Self::Local(local) => local.patience(),
             Self::Relay(_) => SESSION_IDLE_TIMEOUT,
+        }
+    }
+
+    fn in_transaction(&mut self) -> bool {
+        match self {
+            Self::Local(local) => local.handle().session().in_transaction(),
+            Self::Relay(relay) => relay.in_transaction,
         }
     }
 
@@ -204,6 +256,7 @@ struct Relay {
     node: String,
     pod: Uid,
     link: Link,
+    in_transaction: bool,
 }
 
 impl Relay {
@@ -238,6 +291,7 @@ impl Relay {
             node: node.to_owned(),
             pod,
             link: link.map_err(Reply::Refused)?,
+            in_transaction: false,
         })
     }
 
@@ -256,6 +310,7 @@ impl Relay {
         // This member authorizes each of a worker's connections, so only it may reuse the session.
         if let Reply::Ran(ran) = &mut reply {
             ran.is_reusable = false;
+            self.in_transaction = ran.in_transaction;
         }
         reply
     }

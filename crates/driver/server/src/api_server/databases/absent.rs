@@ -13,6 +13,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::{Status, UserInfo};
 use coracle_node_driver::node::Nodes;
+use coracle_peers::Network;
+use coracle_raft::MemberId;
 use coracle_routes::types::{
     AppliedMigrations, DatabaseParameters, MigrationRequest, SqlRequest, SqlResults,
 };
@@ -47,7 +49,8 @@ impl Databases {
 
     pub(crate) fn accept(
         &self,
-        _: Option<String>,
+        _: &Network,
+        _: MemberId,
         _: impl FnOnce(ByteStream) -> BoxFuture<'static, ()>,
     ) -> Result<(), DatabaseError> {
         Err(DatabaseError::NotBuilt)
