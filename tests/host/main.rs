@@ -74,9 +74,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(client.get(url).send().await?.text().await?, "450");
 
     let answer = run_sql(&cluster).await?;
-    // An argument replaces the expected answer, for a build whose SQLite must be refused.
-    let expected = std::env::args().nth(1).unwrap_or("[[42]]".into());
-    assert!(answer.contains(&expected), "{answer}");
+    assert!(answer.contains("[[42]]"), "{answer}");
     cluster.shutdown().await?;
     Ok(())
 }

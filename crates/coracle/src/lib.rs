@@ -164,7 +164,6 @@
 //! | `docker` | runs pods on Docker Engine, on Linux; includes `wasm`, `registry` and `daemon` |
 //! | `simulation` | provides `simulation::Simulation`, which runs an application under many seeds; includes `wasm` and tokio's `test-util` |
 //! | `sqlite` | gives components SQLite databases on replicated volumes; includes `wasm` |
-//! | `sqlite-outdated` | like `sqlite`, but accepts the old SQLite that sqlx 0.8 forces on a build, which is safe only for trusted guests |
 //! | `scheduled-backups` | saves backups on a schedule, in restic repositories, and reads them |
 //! | `redis` | keeps the guests' keys on a Valkey or Redis server; includes `wasm` |
 //! | `diagnostics` | records CPU profiles and core dumps of guests; includes `wasm` |

@@ -29,7 +29,6 @@ mod temporary;
 #[cfg(test)]
 mod tests;
 mod threads;
-mod versions;
 mod vfs;
 mod virtual_time;
 
@@ -78,6 +77,9 @@ const WRITTEN_CACHE_BYTES_MAX: usize = 4 << 20;
 /// client gets it even if the node has no spare memory.
 const MEMORY_MIN: u64 = 4 << 20;
 pub(crate) const MEMORY_MAX: u64 = 1 << 30;
+/// The oldest SQLite that may run untrusted statements, as `sqlite3_libversion_number` writes it.
+/// SQLite runs outside the guests' sandbox, and fixes its memory errors only in new releases.
+const SQLITE_VERSION_MIN: i32 = 3_054_001;
 
 /// The databases that are open in one process, and their clients.
 #[derive(Debug)]
@@ -225,8 +227,9 @@ fn is_allocator_installed() -> bool {
 /// Prepares SQLite for its first connection.
 fn initialize() -> Result<(), DatabaseError> {
     static IS_REGISTERED: OnceLock<bool> = OnceLock::new();
-    versions::check()?;
-    let reason = if !is_allocator_installed() {
+    let reason = if rusqlite::version_number() < SQLITE_VERSION_MIN {
+        "this program links its own SQLite, which is too old for untrusted SQL; use the one that rusqlite bundles"
+    } else if !is_allocator_installed() {
         "this program used SQLite before it started the cluster, so the memory of queries cannot be limited"
     } else if !*IS_REGISTERED.get_or_init(vfs::register) {
         "SQLite failed to initialize"

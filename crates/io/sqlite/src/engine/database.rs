@@ -16,7 +16,6 @@ use super::confirmations::Confirmations;
 use super::files::{Files, Role};
 use super::queue::Queue;
 use super::session::Failure;
-use super::versions::SetterOutput as _;
 use super::{functions, vfs};
 
 /// The maximum length of a string, a blob or a row, in bytes.
@@ -144,21 +143,11 @@ impl Database {
 pub(super) fn restrict(connection: &Connection) -> rusqlite::Result<()> {
     functions::install(connection)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-    connection
-        .set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)
-        .into_result()?;
-    connection
-        .set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, STATEMENT_BYTES_MAX)
-        .into_result()?;
-    connection
-        .set_limit(Limit::SQLITE_LIMIT_EXPR_DEPTH, EXPRESSION_DEPTH_MAX)
-        .into_result()?;
-    connection
-        .set_limit(Limit::SQLITE_LIMIT_TRIGGER_DEPTH, TRIGGER_DEPTH_MAX)
-        .into_result()?;
-    connection
-        .set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, PATTERN_BYTES_MAX)
-        .into_result()?;
+    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, STATEMENT_BYTES_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_EXPR_DEPTH, EXPRESSION_DEPTH_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_TRIGGER_DEPTH, TRIGGER_DEPTH_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, PATTERN_BYTES_MAX)?;
     Ok(())
 }
 

@@ -14,7 +14,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::database::{Database, FORMAT_VERSIONS, FORMAT_WITH_WAL, length_max, restrict};
 use super::files::{File, Role};
 use super::session::{INSTRUCTIONS_PER_CHECK, VIRTUAL_TABLES_MAX, count_virtual_tables};
-use super::versions::SetterOutput as _;
 use super::vfs;
 
 /// How far an upload may be ahead of the other copies, in bytes. A volume replicates in order, so
@@ -103,11 +102,8 @@ impl Import {
         if self.received != self.length {
             return Err(ImportError::Length(self.length));
         }
-        #[allow(unused_mut, reason = "this depends on the release of rusqlite")]
         let mut connection = open_upload()?;
-        connection
-            .progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_stop))
-            .into_result()?;
+        connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_stop))?;
         check(&connection, self.length)?;
         drop(connection);
         // This undoes the only change that an export makes.

@@ -101,7 +101,7 @@ impl Pages {
         buffer: &mut [u8],
     ) -> Result<usize, FileError> {
         if !PAGE_BYTES.contains(&buffer.len()) || !buffer.len().is_power_of_two() {
-            return self.read_volume(inode, offset, buffer);
+            return self.volume.read(inode, offset, buffer);
         }
         let place = self.place(inode, offset);
         let cached = CACHE.lock().get(place);
@@ -110,7 +110,7 @@ impl Pages {
             return Ok(buffer.len());
         }
         let changes = self.changes.load(Ordering::SeqCst);
-        let length = self.read_volume(inode, offset, buffer)?;
+        let length = self.volume.read(inode, offset, buffer)?;
         if length == buffer.len() {
             let page = Arc::from(&*buffer);
             let mut cache = CACHE.lock();
@@ -119,15 +119,6 @@ impl Pages {
             }
         }
         Ok(length)
-    }
-
-    fn read_volume(
-        &self,
-        inode: InodeId,
-        offset: u64,
-        buffer: &mut [u8],
-    ) -> Result<usize, FileError> {
-        self.volume.read(inode, offset, buffer)
     }
 
     pub(super) fn write(&self, inode: InodeId, offset: u64, bytes: &[u8]) -> Result<(), FileError> {

@@ -12,20 +12,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_runtime::{DatabaseError, SqlCounters, SqlRows, SqlValue};
 use coracle_volume::FileError;
-#[allow(unused_imports, reason = "this depends on the release of rusqlite")]
-use fallible_iterator::FallibleIterator as _;
 use parking_lot::Mutex;
+use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::{Null, ToSql, ValueRef};
 use rusqlite::{
-    Batch, Connection, ErrorCode, InterruptHandle, Statement, TransactionState, params_from_iter,
+    Batch, Connection, ErrorCode, InterruptHandle, MAIN_DB, Statement, TransactionState,
+    params_from_iter,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
-use super::brief::{
-    BRIEF_BYTES_MAX, Shape, begins_with, is_one_query, may_be_brief,
-};
+use super::brief::{BRIEF_BYTES_MAX, Shape, begins_with, is_one_query, may_be_brief};
 use super::context::Context;
 use super::counters::Counters;
 use super::database::{
@@ -39,7 +37,6 @@ use super::policy::{self, Refusal, Verdict};
 use super::queue::Turn;
 use super::readers::Reader;
 use super::temporary::{TemporaryFiles, TemporaryStorage};
-use super::versions::{SetterOutput as _, release_memory, transaction_state};
 use super::virtual_time::{self, VirtualTime};
 use super::{Client, initialize};
 use crate::protocol::{ImportStep, Parameters, RESULT_BYTES_MAX, Ran, Reply, Request, Settings};
@@ -612,7 +609,8 @@ impl Session {
             self.supervision.lock().is_trusted = false;
         }
         if self.can_look_new() && !self.client.can_cache_writes() {
-            release_memory(&self.connection);
+            // It cannot fail on an open connection.
+            let _ = self.connection.release_memory();
         }
         Some(turn)
     }
@@ -680,6 +678,11 @@ impl Session {
 fn refresh_schema(connection: &Connection) -> rusqlite::Result<()> {
     let probe = "SELECT 1 FROM main.sqlite_schema LIMIT 0";
     connection.prepare(probe)?.exists([]).map(drop)
+}
+
+fn transaction_state(connection: &Connection) -> TransactionState {
+    let state = connection.transaction_state(Some(MAIN_DB));
+    state.expect("every connection has a main database")
 }
 
 fn has_write_lock(connection: &Connection) -> bool {
@@ -767,10 +770,8 @@ fn supervise(
 ) -> rusqlite::Result<()> {
     let shared = Arc::clone(supervision);
     let authorize = move |context: AuthContext<'_>| shared.lock().authorize(&context);
-    connection.authorizer(Some(authorize)).into_result()?;
-    connection
-        .progress_handler(INSTRUCTIONS_PER_CHECK, Some(pace.handler()))
-        .into_result()
+    connection.authorizer(Some(authorize))?;
+    connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(pace.handler()))
 }
 
 /// Fails if the statement that was just compiled would create one virtual table too many.
@@ -858,14 +859,13 @@ fn describe(failure: &Failure, context: &Context) -> DatabaseError {
     DatabaseError::Statement(message)
 }
 
-/// The releases of rusqlite have no common type for a borrowed parameter.
-fn borrowed(value: &SqlValue) -> Box<dyn ToSql + '_> {
+fn borrowed(value: &SqlValue) -> &dyn ToSql {
     match value {
-        SqlValue::Null => Box::new(Null),
-        SqlValue::Integer(number) => Box::new(number),
-        SqlValue::Real(number) => Box::new(number),
-        SqlValue::Text(text) => Box::new(&**text),
-        SqlValue::Blob(bytes) => Box::new(&bytes[..]),
+        SqlValue::Null => &Null,
+        SqlValue::Integer(number) => number,
+        SqlValue::Real(number) => number,
+        SqlValue::Text(text) => text,
+        SqlValue::Blob(bytes) => bytes,
     }
 }
 
