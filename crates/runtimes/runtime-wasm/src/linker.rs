@@ -22,6 +22,7 @@ use crate::guest::Guest;
 use crate::interfaces::Interfaces;
 use crate::wasi::body_stream;
 use crate::wasi::exit;
+use crate::wasi::whole_writes;
 use crate::wasi::sockets::wasi1::{MODULE, enter};
 use crate::wasi::{environment, filesystem, sockets, timers};
 
@@ -223,6 +224,7 @@ fn add_wasi3(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     sockets::add_wasi3_to_linker(linker)?;
     environment::add_wasi3_to_linker(linker)?;
     http_types::add_to_linker::<_, WasiHttp>(linker, Guest::http)?;
+    whole_writes::add_to_linker(linker)?;
     client::add_to_linker::<_, HasClient>(linker, Guest::http)
 }
 

@@ -21,3 +21,4 @@ pub(crate) mod random;
 pub(crate) mod sockets;
 pub(crate) mod stdio;
 pub(crate) mod timers;
+pub(crate) mod whole_writes;

@@ -33,7 +33,7 @@ impl WasiHttpHooks for GuestNetwork {
         Some(Scheme::HTTP)
     }
 
-    /// The rest of a larger write stays in the guest's own memory until the reader wants it.
+    /// A request is charged for a chunk of this size. `whole_writes.rs` splits larger writes.
     fn p3_outgoing_body_chunk_size(&mut self) -> usize {
         UNSENT_BYTES_MAX
     }

@@ -418,6 +418,22 @@ fn requests_of_a_guest_go_through_the_hosts_dialer() {
 
 #[needs_wasm_targets]
 #[test]
+fn one_write_is_taken_whole_in_a_response_and_in_a_request() {
+    let world = world();
+    serving(&world, Limits::default());
+    for path in ["/once", "/post-once"] {
+        for bytes in [0, 1_000, 100_000, 3_000_000] {
+            let request = format!("GET {path}?{bytes} HTTP/1.0\r\nhost: web\r\n\r\n");
+            let answer = request_over(world.open(8080).unwrap(), &request);
+            let (_, body) = answer.split_once("\r\n\r\n").unwrap();
+            assert_eq!(body.len(), bytes, "{path}: {answer:.200}");
+            assert!(body.chars().eq(('a'..='z').cycle().take(bytes)), "{path}");
+        }
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
 fn a_body_is_echoed_as_it_streams_in() {
     let world = world();
     serving(&world, Limits::default());

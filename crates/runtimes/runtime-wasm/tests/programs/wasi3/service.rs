@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use wasip3::clocks::monotonic_clock::wait_for;
 use wasip3::http::client;
-use wasip3::http::types::{ErrorCode, Fields, Request, Response, Scheme};
+use wasip3::http::types::{ErrorCode, Fields, Method, Request, Response, Scheme};
 use wasip3::{wit_bindgen, wit_future, wit_stream};
 
 wasip3::http::service::export!(Service);
@@ -104,6 +104,19 @@ impl wasip3::exports::http::handler::Guest for Service {
                 flood(rest);
                 Ok(text(200, "begun\n".to_owned()))
             }
+            "/once" => {
+                let trailers = wit_future::new(|| Ok(None)).1;
+                Ok(Response::new(Fields::new(), Some(write_once(number)), trailers).0)
+            }
+            "/post-once" => {
+                let trailers = wit_future::new(|| Ok(None)).1;
+                let body = Some(write_once(number));
+                let (request, _) = Request::new(Fields::new(), body, trailers, None);
+                request.set_method(&Method::Post).unwrap();
+                request.set_authority(Some("localhost:8080")).unwrap();
+                request.set_path_with_query(Some("/echo")).unwrap();
+                client::send(request).await
+            }
             "/endless" => {
                 let (mut to, body) = wit_stream::new();
                 wit_bindgen::spawn_local(async move {
@@ -157,6 +170,16 @@ fn text(status: u16, words: String) -> Response {
         to.write_all(words.into_bytes()).await;
     });
     response
+}
+
+/// Returns a body of letters from one write, whose result it ignores as Spin's SDK for Go does.
+fn write_once(bytes: u64) -> wit_bindgen::StreamReader<u8> {
+    let (mut to, body) = wit_stream::new();
+    wit_bindgen::spawn_local(async move {
+        let letters = (b'a'..=b'z').cycle().take(bytes as usize);
+        let _ = to.write(letters.collect()).await;
+    });
+    body
 }
 
 fn grpc(request: Request, times: usize) -> Response {
