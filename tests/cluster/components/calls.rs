@@ -161,7 +161,7 @@ async fn only_the_pods_memory_limits_a_calls_size_wherever_the_pod_runs() {
         client.call_dynamic("act", arguments).await.unwrap();
         // The guest passes an unknown action on to the host.
         let arrived = act(&client, long, 0).await;
-        assert_fails(arrived, CallErrorKind::Trap, "the host refuses to xxx");
+        assert_fails(arrived, CallErrorKind::Host, "the host refuses to xxx");
         let refused = act(&client, too_long, 0).await.unwrap_err();
         assert_eq!(refused.kind(), CallErrorKind::OutOfMemory, "{refused}");
     }

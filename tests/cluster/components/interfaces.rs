@@ -28,6 +28,7 @@ impl<T: 'static> feed::HostWithStore<T> for HasCaller<Feed> {
     async fn double(_: &Accessor<T, Self>, number: u32) -> Result<u32> {
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert!(number > 0, "the host has a defect");
+        coracle::wasmtime::ensure!(number != 15, "the host is superstitious");
         Ok(2 * number)
     }
 }
@@ -72,12 +73,9 @@ async fn a_host_function_knows_its_caller_and_has_a_state_that_ends_with_the_con
         status["state"]["waiting"]["message"].is_string()
     })
     .await;
-    assert!(
-        status
-            .to_string()
-            .contains("the host panicked: no state for this one"),
-        "{status}"
-    );
+    let text = status.to_string();
+    assert!(text.contains("a function of the host has failed"), "{text}");
+    assert!(!text.contains("no state for this one"), "{text}");
     assert_eq!(act(&other, "count", 0).await.unwrap(), "2");
     cluster.shutdown().await.unwrap();
 }
@@ -151,8 +149,13 @@ async fn an_interface_may_have_streams_and_asynchronous_functions_on_any_member(
         let client = ready(&cluster, pod).await;
         assert_fails(
             client.call_wave("total(0)").await,
-            CallErrorKind::Trap,
+            CallErrorKind::Host,
             "the host has a defect",
+        );
+        assert_fails(
+            client.call_wave("total(5)").await,
+            CallErrorKind::Host,
+            "the host is superstitious",
         );
         assert_eq!(client.call_wave("total(4)").await.unwrap().unwrap(), "20");
         let total = client.call(async |mut store, instance| {
@@ -163,6 +166,44 @@ async fn an_interface_may_have_streams_and_asynchronous_functions_on_any_member(
                 .await?
         });
         assert_eq!(total.await.unwrap(), 110);
+    }
+    cluster.shutdown().await.unwrap();
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn the_text_of_a_hosts_failure_reaches_its_caller_and_not_the_tenant() {
+    let (interface, _) = interface();
+    let cluster = with_image()
+        .clock(ClusterClock::Virtual)
+        .interface(interface.unrestricted())
+        .start()
+        .await
+        .unwrap();
+    let tenant = ready(&cluster, pod("tenant", &[("instances", "shared")])).await;
+    let refused = act(&tenant, "hunter2", 0).await;
+    assert_fails(refused, CallErrorKind::Host, "the host refuses to hunter2");
+    let panicked = act(&tenant, "panic", 0).await;
+    assert_fails(panicked, CallErrorKind::Host, "the host has a defect");
+    let own = tenant.call(async |_, _| -> Result<()> { coracle::wasmtime::bail!("hunter2") });
+    assert_fails(own.await, CallErrorKind::Invalid, "hunter2");
+    // A function that has succeeded is not blamed for what follows.
+    assert_eq!(act(&tenant, "count", 0).await.unwrap(), "1");
+    assert_fails(act(&tenant, "trap", 0).await, CallErrorKind::Trap, "wasm");
+
+    let get = async |path: &str| {
+        let request = http::Request::get(format!("/api/v1/namespaces/default/{path}"));
+        let request = request.body(Vec::new()).unwrap();
+        cluster.client().request_text(request).await.unwrap()
+    };
+    let log = get("pods/tenant/log").await;
+    assert_eq!(log.matches("a function of the host has failed").count(), 2);
+    let events = eventually_async("an Event reports it", TIMEOUT, async || {
+        Some(get("events").await).filter(|events| events.contains("the host"))
+    });
+    for text in [log, events.await] {
+        assert!(!text.contains("hunter2"), "{text}");
+        assert!(!text.contains("defect"), "{text}");
     }
     cluster.shutdown().await.unwrap();
 }
@@ -180,12 +221,12 @@ async fn a_host_function_that_panics_fails_hangs_or_blocks_affects_only_its_gues
     let bystander = ready(&cluster, pod("bystander", &[])).await;
     assert_fails(
         act(&victim, "panic", 0).await,
-        CallErrorKind::Trap,
+        CallErrorKind::Host,
         "the host panicked: the host has a defect",
     );
     assert_fails(
         act(&victim, "sing", 0).await,
-        CallErrorKind::Trap,
+        CallErrorKind::Host,
         "the host refuses to sing",
     );
     assert_eq!(act(&victim, "count", 0).await.unwrap(), "1");

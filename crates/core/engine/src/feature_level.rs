@@ -31,6 +31,8 @@ pub const RESTORES_LEVEL: u32 = 6;
 pub(crate) const CAPTURES_LEVEL: u32 = 5;
 /// From this level on, every member keeps the passphrase of the backup schedule.
 pub(crate) const BACKUP_PASSPHRASE_LEVEL: u32 = 6;
+/// From this level on, members know the kind of a call's error that blames the host.
+pub const HOST_ERRORS_LEVEL: u32 = 6;
 /// From this level on, the writer of a database can be asked to share a barrier.
 pub const SHARED_BARRIERS_LEVEL: u32 = 5;
 /// How often a member proposes its level until the record has it, and how often the leader checks

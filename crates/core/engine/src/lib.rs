@@ -35,7 +35,8 @@ pub use control_plane::{
     ControlPlane, ControlPlaneOptions, Restored, SNAPSHOT_AFTER_BYTES, default_controllers,
 };
 pub use feature_level::{
-    FEATURE_LEVEL, NewerLevel, RESTORES_LEVEL, SHARED_BARRIERS_LEVEL, check_level,
+    FEATURE_LEVEL, HOST_ERRORS_LEVEL, NewerLevel, RESTORES_LEVEL, SHARED_BARRIERS_LEVEL,
+    check_level,
 };
 pub use inbox::{InboxOrder, Priority};
 pub use input::{CLOCK_DRIFT_MAX, Input, ProposalId, clock_jumped};

@@ -1,8 +1,9 @@
 //! The state of one guest instance, and the views through which the host interfaces reach their
 //! parts of it.
 
-pub(crate) mod barrier;
+mod barrier;
 pub(crate) mod handles;
+pub(crate) mod transitions;
 
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
@@ -94,12 +95,27 @@ impl DerefMut for Guest {
     }
 }
 
+/// Whose code implements an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    BuiltIn,
+    HostProgram,
+}
+
 /// The state of one interface in one container.
-pub(crate) struct State(TypeId, Box<dyn Any + Send + Sync>);
+pub(crate) struct State {
+    type_id: TypeId,
+    value: Box<dyn Any + Send + Sync>,
+    origin: Origin,
+}
 
 impl State {
-    pub(crate) fn new<S: Send + Sync + 'static>(state: S) -> Self {
-        Self(TypeId::of::<S>(), Box::new(Arc::new(state)))
+    pub(crate) fn new<S: Send + Sync + 'static>(state: S, origin: Origin) -> Self {
+        Self {
+            type_id: TypeId::of::<S>(),
+            value: Box::new(Arc::new(state)),
+            origin,
+        }
     }
 }
 
@@ -109,15 +125,14 @@ pub(crate) struct States {
     pub(crate) all: Vec<State>,
     /// Whether any of the interfaces uses [`Guest::call_source`].
     pub(crate) has_data_sources: bool,
+    /// Whether the host program has a function or a stream that can fail while the guest runs on.
+    pub(crate) has_concurrent_host_functions: bool,
 }
 
 impl States {
-    pub(crate) fn of<S: 'static>(&self) -> Option<&Arc<S>> {
-        self.all
-            .iter()
-            .find(|state| state.0 == TypeId::of::<S>())?
-            .1
-            .downcast_ref()
+    pub(crate) fn of<S: 'static>(&self) -> Option<(&Arc<S>, Origin)> {
+        let state = self.all.iter().find(|it| it.type_id == TypeId::of::<S>())?;
+        Some((state.value.downcast_ref()?, state.origin))
     }
 }
 
@@ -162,6 +177,8 @@ pub struct PodGuest {
     pub(crate) states: Option<Arc<States>>,
     pub(crate) call: Option<CallScope>,
     pub(crate) barrier: BarrierSharing,
+    /// Whether a function of the host program may be the source of an error. See `transitions.rs`.
+    pub(crate) is_in_host_program: bool,
     pub(crate) account: Arc<Account>,
     pub(crate) observer: Arc<Observer>,
     /// The remaining fuel at the last check.
@@ -292,6 +309,7 @@ impl Guest {
         let meter = call.as_ref().map(|call| Arc::clone(&call.meter));
         self.memory.instance.report_to(meter);
         self.call = call;
+        self.is_in_host_program = false;
         // No caller may see what the instance has printed for another.
         self.streams.take_stderr();
     }
@@ -374,13 +392,14 @@ pub(crate) fn charge_last_fuel(store: &mut Store<Guest>) {
     let _ = charge_fuel(store.as_context_mut());
 }
 
-/// Charges an instance's last fuel, and keeps its core dump if it has crashed. Everything that runs
-/// a guest passes the result through here, while the store still exists.
+/// Charges an instance's last fuel, hides a failure of the host, and keeps its core dump if it has
+/// crashed. Everything that runs a guest passes the result through here, while the store exists.
 pub(crate) async fn finish_run<T>(
     store: &mut Store<Guest>,
     result: wasmtime::Result<T>,
 ) -> wasmtime::Result<T> {
     charge_last_fuel(store);
+    let result = result.map_err(|error| store.data().hide_host_failure(error));
     #[cfg(feature = "diagnostics")]
     if let Err(error) = result {
         keep_core_dump(store, &error).await;

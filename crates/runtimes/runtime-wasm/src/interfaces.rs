@@ -19,11 +19,11 @@ use wasmtime_wasi::WasiView as _;
 use crate::compiler::proposals;
 use crate::compiler::proposals::Calls;
 use crate::exports::options::ContextValue;
-use crate::guest::{Guest, State, States};
+use crate::guest::{Guest, Origin, State, States};
+use crate::host_failure::HostFailure;
 use crate::offers;
 use crate::recent::Recent;
 use crate::wasi::connector::Connector;
-use crate::wasi::panics;
 use crate::wasi::platform::ContainerHandle;
 use crate::wasi::sockets::GuestNetwork;
 
@@ -60,7 +60,7 @@ pub enum InterfaceError {
 #[error("the state of {}: {cause}", .names.join(", "))]
 pub(crate) struct StatePanicked {
     names: Vec<String>,
-    cause: panics::Panicked,
+    cause: HostFailure,
 }
 
 /// The receiver of a host function. Implement the `Host` traits of `bindgen!` for `Caller<'_, S>`,
@@ -121,8 +121,9 @@ fn caller<S: 'static>(guest: &mut Guest) -> Caller<'_, S> {
         .states
         .as_deref()
         .and_then(|states| Some((states.of::<S>()?, &states.container)));
-    let (state, container) =
+    let ((state, origin), container) =
         found.expect("a container has a state for each interface that it imports");
+    guest.is_in_host_program |= origin == Origin::HostProgram;
     Caller {
         state,
         container,
@@ -133,6 +134,7 @@ fn caller<S: 'static>(guest: &mut Guest) -> Caller<'_, S> {
 }
 
 type Link = dyn Fn(&mut Linker<Guest>) -> wasmtime::Result<()> + Send + Sync;
+type NewState = dyn Fn(&ContainerHandle, Origin) -> State + Send + Sync;
 
 /// One or more WIT interfaces with their implementation, for `ClusterBuilder::interface`.
 #[derive(Clone)]
@@ -141,7 +143,7 @@ pub struct Interface {
     link: Arc<Link>,
     /// The address of `add_to_linker`.
     link_address: usize,
-    state: Arc<dyn Fn(&ContainerHandle) -> State + Send + Sync>,
+    state: Arc<NewState>,
     state_type: (TypeId, &'static str),
     is_restricted: bool,
     may_block: bool,
@@ -178,7 +180,7 @@ impl Interface {
             names: names.into_iter().map(Into::into).collect(),
             link: Arc::new(move |linker| add_to_linker(linker, caller::<S>)),
             link_address: add_to_linker as usize,
-            state: Arc::new(move |container| State::new(state(container))),
+            state: Arc::new(move |container, origin| State::new(state(container), origin)),
             state_type: (TypeId::of::<S>(), type_name::<S>()),
             is_restricted: true,
             may_block: false,
@@ -273,8 +275,7 @@ pub(crate) struct LinkKey {
 struct Entry {
     interface: Interface,
     calls: Calls,
-    /// Whether the interface comes from the host program rather than being built in.
-    is_from_host: bool,
+    origin: Origin,
 }
 
 impl Interfaces {
@@ -314,7 +315,11 @@ impl Interfaces {
             entries.push(Entry {
                 calls,
                 interface,
-                is_from_host: entries.len() >= own,
+                origin: if entries.len() < own {
+                    Origin::BuiltIn
+                } else {
+                    Origin::HostProgram
+                },
             });
         }
         checked.get_or_init(|| entries.iter().map(|entry| entry.calls).collect());
@@ -366,13 +371,14 @@ impl Interfaces {
 
     /// Whether this node's host program offers an import.
     pub(crate) fn is_from_host(&self, import: &str) -> bool {
-        self.entry(import).is_some_and(|entry| entry.is_from_host)
+        self.entry(import)
+            .is_some_and(|entry| entry.origin == Origin::HostProgram)
     }
 
     /// Whether a function of an import may block its thread.
     pub(crate) fn may_block(&self, import: &str) -> bool {
         self.entry(import)
-            .is_some_and(|entry| entry.is_from_host && entry.interface.may_block)
+            .is_some_and(|entry| entry.origin == Origin::HostProgram && entry.interface.may_block)
     }
 
     /// Whether an import requires the pod to have permission.
@@ -393,25 +399,26 @@ impl Interfaces {
         imports: &[String],
         container: ContainerHandle,
     ) -> Result<Arc<States>, StatePanicked> {
-        let mut imported: Vec<&Interface> = imports
-            .iter()
-            .filter_map(|name| Some(&self.entry(name)?.interface))
-            .collect();
+        let mut imported: Vec<&Entry> =
+            imports.iter().filter_map(|name| self.entry(name)).collect();
         // Several imports can belong to one `Interface`, which must get only one state.
-        imported.order_by_key(|interface| &interface.names);
-        imported.dedup_by_key(|interface| interface.state_type.0);
-        let state = |interface: &&Interface| {
-            let created = catch_unwind(AssertUnwindSafe(|| (interface.state)(&container)));
-            created.map_err(|panic| StatePanicked {
-                names: interface.names.clone(),
-                cause: panics::error(&*panic),
+        imported.order_by_key(|entry| &entry.interface.names);
+        imported.dedup_by_key(|entry| entry.interface.state_type.0);
+        let state = |entry: &&Entry| {
+            let create = || (entry.interface.state)(&container, entry.origin);
+            catch_unwind(AssertUnwindSafe(create)).map_err(|panic| StatePanicked {
+                names: entry.interface.names.clone(),
+                cause: HostFailure::of_panic(&*panic),
             })
         };
         let all = imported.iter().map(state).collect::<Result<_, _>>()?;
         Ok(Arc::new(States {
             container,
             all,
-            has_data_sources: imported.iter().any(|interface| interface.has_data_sources),
+            has_data_sources: imported.iter().any(|it| it.interface.has_data_sources),
+            has_concurrent_host_functions: imported
+                .iter()
+                .any(|it| it.origin == Origin::HostProgram && it.calls == Calls::Concurrent),
         }))
     }
 }

@@ -37,6 +37,7 @@ mod memory;
 
 mod cpu;
 
+mod host_failure;
 mod limiter;
 mod observe;
 mod recent;

@@ -22,8 +22,8 @@ use crate::guest::Guest;
 use crate::interfaces::Interfaces;
 use crate::wasi::body_stream;
 use crate::wasi::exit;
-use crate::wasi::whole_writes;
 use crate::wasi::sockets::wasi1::{MODULE, enter};
+use crate::wasi::whole_writes;
 use crate::wasi::{environment, filesystem, sockets, timers};
 
 /// Tells the linker that the `wasi:io` functions take the resource table.

@@ -15,7 +15,6 @@ pub(crate) mod filesystem;
 pub(crate) mod host_function;
 pub(crate) mod missing;
 pub(crate) mod outgoing;
-pub(crate) mod panics;
 pub(crate) mod platform;
 pub(crate) mod random;
 pub(crate) mod sockets;

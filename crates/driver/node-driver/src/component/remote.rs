@@ -8,6 +8,7 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_api::typed::Pod;
 use coracle_base::wire;
+use coracle_engine::{ClusterRecord, FEATURE_LEVEL, HOST_ERRORS_LEVEL};
 use coracle_network::CallFailure;
 use coracle_network::dialer::{CalleePod, WhileTerminating, is_terminating};
 use coracle_node::RuntimeInfo;
@@ -78,6 +79,19 @@ impl Reply {
             Attempt::Ended(Ok(result)) => Self::Returned(result.value, result.usage),
             Attempt::Ended(Err(error)) => Self::Failed(error),
             Attempt::Refused((), refusal) => Self::Refused(refusal),
+        }
+    }
+
+    /// Returns a reply that every member of the cluster's feature level can read.
+    fn for_level(self, level: impl FnOnce() -> u32) -> Self {
+        match self {
+            Self::Failed(error)
+                if error.kind() == CallErrorKind::Host && level() < HOST_ERRORS_LEVEL =>
+            {
+                let trap = CallError::new(CallErrorKind::Trap, error.to_string());
+                Self::Failed(trap.with_usage(error.usage()))
+            }
+            other => other,
         }
     }
 
@@ -206,7 +220,7 @@ async fn exchange<T>(attempts: &Attempts<'_>, query: Query) -> Result<Reply, Att
     let reply = async {
         match context.plane.pods.call(&pod.node, request.clone()) {
             Some(sent) => sent.await,
-            None => Ok(answer(context, &request).await),
+            None => Ok(answer_at(context, &request, &|| FEATURE_LEVEL).await),
         }
     };
     let patience = attempts.options().timeout.unwrap_or(Duration::MAX);
@@ -233,8 +247,14 @@ pub fn busy(cause: &Exhausted) -> Bytes {
     wire::encode(&Reply::Refused(Refusal::Busy(cause.to_string()))).into()
 }
 
-/// Handles an encoded request for a pod in this process.
+/// Handles another machine's encoded request for a pod in this process.
 pub async fn answer(context: &CallContext, bytes: &[u8]) -> Bytes {
+    let level = || ClusterRecord::level_of(&context.plane.views.borrow());
+    answer_at(context, bytes, &level).await
+}
+
+/// Handles the request of a member that knows at least the feature level `level`.
+async fn answer_at(context: &CallContext, bytes: &[u8], level: &(dyn Fn() -> u32 + Sync)) -> Bytes {
     let request: Request = match wire::strip_version(VERSION, bytes).and_then(wire::decode) {
         Ok(request) => request,
         Err(cause) => {
@@ -244,6 +264,7 @@ pub async fn answer(context: &CallContext, bytes: &[u8]) -> Bytes {
     };
     let pod = request.pod.clone();
     let reply = reply_to(context, request, bytes.len()).await;
+    let reply = reply.for_level(level);
     encode_reply(&reply, || {
         let view = context.plane.views.borrow();
         let owner = view.by_uid(&pod).map(|pod| pod.key()).map_or_else(
@@ -405,6 +426,20 @@ mod tests {
 
     fn trapped() -> Outcome {
         failed(CallError::new(CallErrorKind::Trap, "x").with_usage(some_usage()))
+    }
+
+    #[test]
+    fn a_failure_of_the_host_is_a_trap_until_all_members_know_its_kind() {
+        let error = CallError::new(CallErrorKind::Host, "x").with_usage(some_usage());
+        let at = |level| wire::encode(&Reply::Failed(error.clone()).for_level(|| level));
+        assert_eq!(
+            at(HOST_ERRORS_LEVEL - 1),
+            wire::encode(&Reply::new(trapped()))
+        );
+        assert_eq!(
+            at(HOST_ERRORS_LEVEL),
+            wire::encode(&Reply::Failed(error.clone()))
+        );
     }
 
     #[test]

@@ -39,7 +39,6 @@ use crate::observe::dwarf::Symbols;
 use crate::shared::Shared;
 use crate::termination::TerminationRequest;
 use crate::wasi::missing;
-use crate::wasi::panics::Panicked;
 
 /// A container begins no call while this many are computing or waiting for memory.
 const ACTIVE_CALLS_MAX: u32 = 32;
@@ -153,6 +152,11 @@ impl Library {
         if error.is::<NoDescriptors>() {
             return CallError::new(CallErrorKind::Unavailable, error.to_string());
         }
+        if let Some(failure) = CallError::of_host(&error) {
+            container.report_trap(&error);
+            container.stderr().line(&format!("a call failed: {error}"));
+            return failure;
+        }
         let memory = match (MemoryExceeded::of(&error), self.settings.memory) {
             (Some(MemoryExceeded::Heap), Some(limit)) => Some(MemoryExceeded::Call { limit }),
             (cause, _) => cause,
@@ -170,9 +174,15 @@ impl Library {
             _ => container.report_trap(&error),
         }
         let error = Arc::new(error);
-        container.log_failure(shared, Arc::clone(&error), |error, symbols| {
-            format!("a call failed: {}", describe(error, symbols))
-        });
+        if kind == CallErrorKind::Invalid {
+            // The text may be that of the host's closure.
+            let line = "a call failed: its caller has the reason, such as a wrong argument or a malformed result";
+            container.stderr().line(line);
+        } else {
+            container.log_failure(shared, Arc::clone(&error), |error, symbols| {
+                format!("a call failed: {}", describe(error, symbols))
+            });
+        }
 
         let fatal = match (memory, container.account.charge_fuel(0)) {
             (Some(cause), _) if !matches!(cause, MemoryExceeded::Call { .. }) => {
@@ -206,11 +216,7 @@ fn kind_of(error: &wasmtime::Error) -> CallErrorKind {
     } else if is_too_much_data(error) && !error.is::<WasmBacktrace>() {
         // With a backtrace, it was the arguments of the guest's own call.
         CallErrorKind::ResultTooLarge
-    } else if error.is::<Trap>()
-        || error.is::<WasmBacktrace>()
-        || error.is::<Panicked>()
-        || error.is::<InFunction>()
-    {
+    } else if error.is::<Trap>() || error.is::<WasmBacktrace>() || error.is::<InFunction>() {
         CallErrorKind::Trap
     } else {
         CallErrorKind::Invalid

@@ -34,12 +34,12 @@ use crate::cpu::wakes::WakeTracker;
 use crate::exports::error::CallError;
 use crate::exports::options::CallOptions;
 use crate::exports::usage::{CallUsage, Metered};
+use crate::host_failure::catch_panics;
 use crate::memory::NoMemoryForCall;
 use crate::meter::Meter;
 use crate::shared::Shared;
 use crate::termination::TerminationRequest;
 use crate::usage::UsedFor;
-use crate::wasi::panics;
 
 /// A dynamic call counts as one extra call toward the queue's limit for every this many bytes of
 /// arguments.
@@ -364,7 +364,7 @@ pub(super) fn guest<'a>(
 ) -> ScopedGuest<'a> {
     let meter = Arc::clone(&work.meter);
     let entered = enter_and_report(Arc::clone(library), start, work);
-    let guest = in_callers_span(in_trace(parent, panics::caught(entered)));
+    let guest = in_callers_span(in_trace(parent, catch_panics(entered)));
     let account = Arc::clone(&library.container.account);
     Sliced::new(guest, account, shared.slicing.clone()).for_call(meter)
 }

@@ -27,7 +27,7 @@ use crate::exports::error::{CallError, CallErrorKind, is_too_much_data};
 use crate::exports::usage::{CallUsage, Metered};
 use crate::exports::value::{Invocation, UNBORROWED_BYTES_MAX, Value};
 use crate::guest::Guest;
-use crate::wasi::panics;
+use crate::host_failure::catch_panics;
 
 /// The maximum number of containers whose stubs are cached. The cache is cleared when it is full.
 const STUBS_MAX: usize = 256;
@@ -218,7 +218,7 @@ impl Stub {
     {
         let (forward, forwarded) = oneshot::channel();
         let idle = self.idle.get_or_init(|| IdleInstances::new(spare, owner));
-        let mut closure = std::pin::pin!(panics::caught(async {
+        let mut closure = std::pin::pin!(catch_panics(async {
             let stub = match idle.take() {
                 Some(stub) => stub,
                 None => self.instantiate().await?,
@@ -251,9 +251,9 @@ impl Stub {
             Err(error) = carried => return Err(error),
         };
         let (value, stub) = outcome.map_err(|error| {
-            self.explain(&error)
-                .because(Arc::new(error))
-                .with_usage(usage)
+            let failure = CallError::of_host(&error)
+                .unwrap_or_else(|| self.explain(&error).because(Arc::new(error)));
+            failure.with_usage(usage)
         })?;
         // Otherwise the closure may have abandoned a call that is still in the store.
         if has_returned {

@@ -6,14 +6,14 @@ use wasmtime::Store;
 use wasmtime::component::Accessor;
 
 use crate::guest::{Guest, finish_run, handles};
+use crate::host_failure::catch_panics;
 use crate::programs::program::{Command, Entry};
 use crate::wasi::exit::Failure;
-use crate::wasi::panics;
 
 /// Creates an instance and runs it to completion.
 pub(crate) async fn enter(entry: Entry, mut store: Store<Guest>) -> wasmtime::Result<()> {
     let started = Instant::now();
-    let result = panics::caught(call(entry, &mut store)).await;
+    let result = catch_panics(call(entry, &mut store)).await;
     tracing::debug!(elapsed = ?started.elapsed(), "guest exited");
     finish_run(&mut store, result).await
 }

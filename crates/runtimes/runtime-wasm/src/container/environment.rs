@@ -15,7 +15,7 @@ use wasmtime_wasi_http::WasiHttpCtx;
 use crate::cpu::account::Account;
 use crate::cpu::slices;
 use crate::guest::{Guest, PodGuest, RESOURCES_MAX, States, fuel_left, refuel};
-use crate::guest::{barrier, handles};
+use crate::guest::{handles, transitions};
 use crate::limiter::Limiter;
 use crate::memory::InstanceMemory;
 use crate::network::flow::{GuestIn, GuestOut};
@@ -175,6 +175,7 @@ impl Environment {
             observer: Arc::clone(&self.observer),
             call: None,
             barrier: BarrierSharing::default(),
+            is_in_host_program: false,
             handle_charge: handles::HandleCharge::default(),
             head_bytes: 0,
             fuel: 0,
@@ -184,7 +185,7 @@ impl Environment {
         let mut store = Store::new(&code.flavor.engine, Guest::of_pod(guest));
         store.limiter_async(|guest| &mut guest.memory);
         handles::limit(&mut store);
-        barrier::observe(&mut store);
+        transitions::observe(&mut store);
         if let Some(limit) = account.memory.limit() {
             // The host copies a call's arguments. This limit keeps a guest from multiplying its
             // memory by naming the same bytes repeatedly.

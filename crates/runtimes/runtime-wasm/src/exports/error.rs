@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 use wasmtime::WasmBacktrace;
 
 use crate::exports::usage::CallUsage;
+use crate::host_failure::HostFailure;
+
+/// The most characters of a host's failure in its caller's error.
+const HOST_MESSAGE_CHARS_MAX: usize = 4_096;
 
 /// Marks an error in a dynamic call as coming from the guest.
 #[derive(Debug, thiserror::Error)]
@@ -30,8 +34,8 @@ pub enum CallErrorKind {
     /// The function, arguments or bindings do not match the component, the closure returned its own
     /// error, or the guest returned a malformed value to the closure.
     Invalid,
-    /// The guest trapped or exited, or a host function failed or panicked. The message includes the
-    /// guest's panic message and backtrace. Files and lines are only in the container's log.
+    /// The guest trapped or exited. The message includes the guest's panic message and backtrace.
+    /// Files and lines are only in the container's log.
     Trap,
     /// The call exceeded its pod's time limit or its caller's timeout, and was terminated.
     Timeout,
@@ -43,6 +47,9 @@ pub enum CallErrorKind {
     ResultTooLarge,
     /// The pod or its member went away. The call may have run in full, in part, or not at all.
     Unknown,
+    /// A host function returned an error, or it or the call's closure panicked. The message also
+    /// goes to `tracing`, but never to the container's log.
+    Host,
 }
 
 /// A failed call of a component's export.
@@ -83,6 +90,18 @@ impl CallError {
             CallErrorKind::Unknown,
             format!("the outcome of the call is unknown: {cause}"),
         )
+    }
+
+    /// Reveals the cause of an error to the caller, if it is a [`HostFailure`].
+    pub(crate) fn of_host(error: &wasmtime::Error) -> Option<Self> {
+        let cause = error.downcast_ref::<HostFailure>()?.cause();
+        let failure = Self::new(CallErrorKind::Host, "").because(Arc::clone(cause));
+        let chain = std::iter::successors(failure.source(), |error| (*error).source());
+        let text = Vec::from_iter(chain.map(ToString::to_string)).join(": ");
+        Some(Self {
+            message: format!("{text:.HOST_MESSAGE_CHARS_MAX$}"),
+            ..failure
+        })
     }
 
     pub(crate) fn because(mut self, cause: Arc<wasmtime::Error>) -> Self {

@@ -1,27 +1,8 @@
-//! Tells an instance's [`BarrierSharing`](coracle_runtime::barrier::BarrierSharing) what the
-//! instance does. wasmtime reports every transition, so a host function need not know of the rule.
+//! Lets a host function share the [barrier](coracle_runtime::barrier) of the one before it.
 
-use coracle_runtime::barrier::{Barrier, DataSource, Transition};
-use wasmtime::{CallHook, Store};
+use coracle_runtime::barrier::{Barrier, DataSource};
 
 use super::Guest;
-
-/// Observes a new instance if it imports a source. The calls of other instances stay cheaper.
-pub(crate) fn observe(store: &mut Store<Guest>) {
-    let states = store.data().states.as_ref();
-    if !states.is_some_and(|states| states.has_data_sources) {
-        return;
-    }
-    store.call_hook(|mut context, hook| {
-        context.data_mut().barrier.observe(match hook {
-            CallHook::CallingHost => Transition::CallingHost,
-            CallHook::ReturningFromHost => Transition::ReturningFromHost,
-            CallHook::CallingWasm => Transition::CallingGuest,
-            CallHook::ReturningFromWasm => Transition::ReturningFromGuest,
-        });
-        Ok(())
-    });
-}
 
 impl Guest {
     /// Runs the body of a host function that does nothing but call `source`. The borrow proves that

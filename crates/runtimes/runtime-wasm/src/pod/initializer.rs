@@ -17,6 +17,7 @@ use wasmtime::{Store, bail};
 use crate::container::{Container, exit, termination_requested};
 use crate::cpu::slices::{Metering, Sliced};
 use crate::guest::{Guest, finish_run};
+use crate::host_failure::catch_panics;
 use crate::observe::backtrace::PanicMessage;
 use crate::observe::dwarf::Symbols;
 use crate::programs::derived::Derived;
@@ -24,7 +25,6 @@ use crate::programs::program::{Code, Program};
 use crate::shared::Shared;
 use crate::snapshot::{InitializedState, Instrumented};
 use crate::termination::TerminationRequest;
-use crate::wasi::panics;
 
 /// Why a program cannot be initialized with a function.
 #[derive(Debug, thiserror::Error)]
@@ -119,7 +119,7 @@ impl Initializer {
             Arc::clone(&instrumented),
         );
         let account = Arc::clone(&container.account);
-        let guest = Sliced::new(panics::caught(guest), account, shared.slicing.clone());
+        let guest = Sliced::new(catch_panics(guest), account, shared.slicing.clone());
         let state = AbortOnDropHandle::new(shared.guests.spawn(guest)).await??;
         drop(with_accessors);
 

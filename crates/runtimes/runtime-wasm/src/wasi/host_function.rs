@@ -3,8 +3,12 @@
 //! wasmtime compiles its call glue, about 5,000 lines of LLVM IR, once for each type of closure.
 //! All function pointers of one signature have the same type, so they share one copy.
 
+use std::task::Poll;
+
 use futures_util::future::BoxFuture;
-use wasmtime::component::{Accessor, ComponentNamedList, Lift, LinkerInstance, Lower};
+use wasmtime::component::{
+    Accessor, ComponentNamedList, Lift, LinkerInstance, Lower, StreamResult,
+};
 use wasmtime::{Result, StoreContextMut};
 
 type Returned<'a, R> = dyn Future<Output = Result<R>> + Send + 'a;
@@ -61,5 +65,14 @@ where
         function: fn(&Accessor<T>, P) -> BoxFuture<'_, Result<R>>,
     ) -> Result<()> {
         self.func_wrap_concurrent(name, function)
+    }
+}
+
+/// Stays pending unless the guest cancels its call.
+pub(crate) fn pending_unless_canceled(finish: bool) -> Poll<Result<StreamResult>> {
+    if finish {
+        Poll::Ready(Ok(StreamResult::Cancelled))
+    } else {
+        Poll::Pending
     }
 }

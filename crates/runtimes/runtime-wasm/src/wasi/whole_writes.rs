@@ -13,8 +13,8 @@ use bytes::Bytes;
 use coracle_http::buffers::UNSENT_BYTES_MAX;
 use parking_lot::Mutex;
 use wasmtime::component::{
-    Access, Destination, FutureReader, Linker, Resource, ResourceTable, Source, StreamConsumer, StreamProducer,
-    StreamReader, StreamResult,
+    Access, Destination, FutureReader, Linker, Resource, ResourceTable, Source, StreamConsumer,
+    StreamProducer, StreamReader, StreamResult,
 };
 use wasmtime::{AsContextMut as _, Result, StoreContextMut};
 use wasmtime_wasi_http::p3::bindings::http::types::{
@@ -23,7 +23,7 @@ use wasmtime_wasi_http::p3::bindings::http::types::{
 use wasmtime_wasi_http::p3::{Request, Response};
 use wasmtime_wasi_http::{FieldMap, WasiHttp, WasiHttpView};
 
-use crate::wasi::host_function::Define as _;
+use crate::wasi::host_function::{Define as _, pending_unless_canceled};
 
 /// The size of a piece. Three can be on their way, and a request is charged for twice
 /// [`UNSENT_BYTES_MAX`] of them.
@@ -47,8 +47,15 @@ pub(crate) fn add_to_linker<T: WasiHttpView + 'static>(linker: &mut Linker<T>) -
     types.define(
         "[static]response.new",
         |store, (headers, contents, trailers)| {
-            let head = Head { headers, options: None };
-            Ok((new::<Response, T>(store, head, Body { contents, trailers })?,))
+            let head = Head {
+                headers,
+                options: None,
+            };
+            Ok((new::<Response, T>(
+                store,
+                head,
+                Body { contents, trailers },
+            )?,))
         },
     )?;
     linker.allow_shadowing(false);
@@ -130,7 +137,10 @@ fn new<M: Message, T: WasiHttpView + 'static>(
 
     let relay = Arc::<Mutex<Relay>>::default();
     let contents = contents.try_into_stream_reader()?;
-    if contents.pipe(&mut store, Inlet(Arc::clone(&relay))).is_err() {
+    if contents
+        .pipe(&mut store, Inlet(Arc::clone(&relay)))
+        .is_err()
+    {
         return Ok((first, result));
     }
     result.close(&mut store)?;

@@ -24,12 +24,12 @@ use crate::admission::{Admitted, NotAdmitted, Wait};
 use crate::cpu::slices::{self, Sliced};
 use crate::cpu::wakes::PollOnWake;
 
+use crate::host_failure::catch_panics;
 use crate::http::exchange::RequestBody;
 use crate::http::progress::Lingering;
 use crate::http::reuse::{self, Location, Sizes, Tracked, Worker, WorkerGuard};
 use crate::meter::Meter;
 use crate::programs::program;
-use crate::wasi::panics;
 
 /// How long a handler may go without progress, unless the pod sets another limit. Envoy gives an
 /// idle stream as long.
@@ -173,7 +173,7 @@ impl Service {
                 meter: Arc::clone(&meter),
                 context: None,
             };
-            let instance = match in_trace(parent, panics::caught(enter(start, work))).await {
+            let instance = match in_trace(parent, catch_panics(enter(start, work))).await {
                 Ok(done) => done.instance,
                 Err(error) => {
                     service.broken(error);
@@ -274,7 +274,7 @@ impl Service {
                 unreachable!("the instances of a WASI 0.3 service never return to the pool")
             };
             // The instance sets the parent for each request that it takes.
-            let work = in_trace(None, panics::caught(service.work(&new, &own, first, busy)));
+            let work = in_trace(None, catch_panics(service.work(&new, &own, first, busy)));
             if let Err(error) = work.await {
                 service.broken(error);
             }

@@ -20,6 +20,7 @@ use wasmtime_wasi::p3::bindings::sockets::types::{
 use wasmtime_wasi::p3::sockets::SocketResult;
 
 use super::{cast_owned, code, family, family_of, own, trap};
+use crate::wasi::host_function::pending_unless_canceled;
 use crate::wasi::sockets::connection::{Reader, Writer};
 use crate::wasi::sockets::tcp::SocketPermit;
 use crate::wasi::sockets::{Accepting, BUFFER, HasSockets, SocketFailure, Sockets, TcpSocket};
@@ -43,15 +44,6 @@ impl<T> AcceptStream<T> {
         ready!(self.accepting.poll_arrived(cx));
         let permit = ready!(self.permits.poll_acquire(cx)).expect("nobody closes the semaphore");
         self.accepting.poll_accept_with(permit)
-    }
-}
-
-/// Stays pending unless the guest cancels its call.
-fn pending_unless_canceled(finish: bool) -> Poll<wasmtime::Result<StreamResult>> {
-    if finish {
-        Poll::Ready(Ok(StreamResult::Cancelled))
-    } else {
-        Poll::Pending
     }
 }
 
