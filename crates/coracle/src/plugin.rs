@@ -63,6 +63,7 @@ mod lifecycle;
 pub(crate) mod locks;
 mod name;
 mod objects;
+mod origin;
 mod rollout;
 mod spec;
 pub(crate) mod status;

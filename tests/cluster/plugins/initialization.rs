@@ -108,6 +108,46 @@ async fn a_plugin_is_initialized_again_only_if_its_key_component_or_settings_cha
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_upgrade_does_not_initialize_an_unchanged_plugin_again() {
+    // What those versions record for this plugin, and what this one would with another wasmtime.
+    const OF_70693264: &str = "ac0f01bdf9ee2dfa4db45dbac0580681.8ff1ebe845ff99be4a4c12a0a400a71b";
+    const OF_3C4F8090: &str = "ac0f01bdf9ee2dfa4db45dbac0580681.7107748cb02dc29dbd319155e3f9b15e";
+    const WITH_OTHER_WORLD: &str =
+        "0072f9f6570eff2298b9b53dc3853d8f.05ad82474777be48ae8c45a6555abd2e.0";
+    const ANNOTATION: &str = "coracle.dev/plugin-initialized";
+    static RUNS: AtomicU32 = AtomicU32::new(0);
+    let cluster = virtual_cluster(1).await;
+    let deploy = async |key: &str| {
+        let builder = pricing(&cluster, priced(1)).env("A", "1");
+        let builder = builder.initialize(key, async |_, _| {
+            RUNS.fetch_add(1, Ordering::Relaxed);
+            Ok(())
+        });
+        builder.deploy().await.unwrap()
+    };
+    let record = async |origin: &str| {
+        let metadata = json!({"annotations": {ANNOTATION: origin}});
+        let patch = json!({"spec": {"template": {"metadata": metadata}}});
+        let request = http::Request::patch("/apis/apps/v1/namespaces/acme/deployments/pricing")
+            .header("content-type", "application/merge-patch+json")
+            .body(patch.to_string().into_bytes());
+        let client = cluster.client();
+        client.request_text(request.unwrap()).await.unwrap();
+    };
+    deploy("a").await;
+
+    for origin in [OF_70693264, OF_3C4F8090, WITH_OTHER_WORLD] {
+        record(origin).await;
+        assert_settled(&cluster, &deploy("a").await, 1).await;
+        assert_eq!(RUNS.load(Ordering::Relaxed), 1, "{origin}");
+    }
+    record(OF_70693264).await;
+    deploy("b").await;
+    assert_eq!(RUNS.load(Ordering::Relaxed), 2);
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_shared_instance_restarts_from_the_initialized_state() {
     let cluster = virtual_cluster(1).await;
     let builder = after_call(pricing(&cluster, priced(1)), 0);

@@ -37,8 +37,9 @@ use super::error::{PluginError, PluginErrorKind};
 use super::locks::Locks;
 use super::name::PluginName;
 use super::objects::{Objects, Obsolete, REMOVING_LABEL, is_being_removed, is_part_of};
+use super::origin::Inputs;
 use super::rollout::Rollout;
-use super::spec::{Settings, Version, image_of, set_inputs};
+use super::spec::{Settings, Version, image_of};
 use super::status::PluginStatus;
 use crate::Cluster;
 
@@ -181,8 +182,9 @@ impl Lifecycle {
         images: &mut BTreeSet<String>,
     ) -> Result<(), PluginError> {
         let inputs = self.inputs(component.clone()).await?;
-        let inputs = inputs.as_deref();
+        let inputs = inputs.as_ref();
         if let Some(inputs) = inputs
+            && Box::pin(self.can_keep_image(inputs, &component, settings, images)).await?
             && let Some(rollout) = retrying(|| Box::pin(self.keep_image(inputs, settings))).await?
         {
             images.extend(rollout.before.iter().flat_map(Objects::images));
@@ -208,7 +210,7 @@ impl Lifecycle {
         image: &str,
         component: &Bytes,
         settings: Option<&Settings>,
-        inputs: Option<&str>,
+        inputs: Option<&Inputs>,
     ) -> Result<Rollout, PluginError> {
         let mut attempts_left = ATTEMPTS_MAX;
         loop {
@@ -250,7 +252,7 @@ impl Lifecycle {
         &self,
         before: Option<&Objects>,
         settings: Option<&Settings>,
-        inputs: Option<&str>,
+        inputs: Option<&Inputs>,
     ) -> Result<Value, PluginError> {
         let mut deployment = match (before, settings) {
             (Some(before), _) if is_being_removed(&before.deployment) => {
@@ -267,7 +269,7 @@ impl Lifecycle {
             deployment["spec"] = settings.spec(&self.name);
         }
         if let Some(inputs) = inputs {
-            set_inputs(&mut deployment["spec"]["template"], inputs);
+            inputs.record_in(&mut deployment["spec"]["template"]);
         }
         Ok(deployment)
     }
@@ -277,7 +279,7 @@ impl Lifecycle {
         &self,
         image: &str,
         settings: Option<&Settings>,
-        inputs: Option<&str>,
+        inputs: Option<&Inputs>,
     ) -> Result<Rollout, PluginError> {
         let view = self.api.current_view().await?;
         let before = Objects::find(&view, &self.name)?;

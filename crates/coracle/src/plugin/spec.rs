@@ -199,8 +199,7 @@ impl Settings {
             "spec": pod,
         });
         if self.is_initialized {
-            let settings = hash(&canonical_json(&template));
-            template["metadata"]["annotations"][PLUGIN_INITIALIZED] = settings.into();
+            template["metadata"]["annotations"][PLUGIN_INITIALIZED] = self.hash().into();
         }
         json!({
             "replicas": self.replicas,
@@ -210,6 +209,51 @@ impl Settings {
             "selector": {"matchLabels": labels},
             "template": template,
         })
+    }
+
+    /// Hashes the settings that an initialization may depend on, for the plugin's
+    /// [origin](super::origin). Defaults are left out, so that a new setting changes no hash.
+    fn hash(&self) -> String {
+        let mut chosen = self.by_name();
+        let defaults = Self::default().by_name();
+        chosen.retain(|name, value| *value != defaults[name]);
+        hash(&canonical_json(&json!(chosen)))
+    }
+
+    fn by_name(&self) -> BTreeMap<&'static str, Value> {
+        // A new field must be named here.
+        let Self {
+            memory,
+            timeout,
+            fuel,
+            instances,
+            replicas: _,
+            concurrency,
+            env,
+            grants,
+            hosts,
+            disk,
+            directories,
+            has_key_value,
+            is_initialized: _,
+        } = self;
+        let directories = directories.iter().map(|(path, directory)| {
+            let is_writable = directory.access == FileAccess::ReadWrite;
+            json!([path, directory.on_host, is_writable])
+        });
+        BTreeMap::from([
+            ("memory", json!(memory)),
+            ("timeout", json!(timeout.as_nanos().to_string())),
+            ("fuel", json!(fuel)),
+            ("instances", json!(instances.as_str())),
+            ("concurrency", json!(concurrency)),
+            ("env", json!(env)),
+            ("grants", json!(grants)),
+            ("hosts", json!(hosts)),
+            ("disk", json!(disk)),
+            ("directories", directories.collect()),
+            ("key-value", json!(has_key_value)),
+        ])
     }
 
     fn has_files(&self) -> bool {
@@ -398,23 +442,6 @@ pub(super) fn grants_of(template: &Value) -> impl Iterator<Item = &str> {
 pub(super) fn counts_fuel(template: &Value) -> bool {
     let annotations = Pod(template).metadata().annotations();
     annotations.get(calls::FUEL).is_some()
-}
-
-/// Returns what an initialized template's image was made from, as two hashes: `SETTINGS.INPUTS`.
-///
-/// They are separate because an update knows only the inputs, and [`Settings::spec`] only the
-/// settings.
-pub(super) fn origin_of(template: &Value) -> Option<&str> {
-    let annotations = Pod(template).metadata().annotations();
-    annotations.get(PLUGIN_INITIALIZED)
-}
-
-/// Completes the [origin](origin_of) of an initialized template.
-pub(super) fn set_inputs(template: &mut Value, inputs: &str) {
-    if let Some(settings) = origin_of(template).and_then(|origin| origin.split('.').next()) {
-        let origin = format!("{settings}.{inputs}");
-        template["metadata"]["annotations"][PLUGIN_INITIALIZED] = origin.into();
-    }
 }
 
 /// Returns the name of an interface without its version.

@@ -27,8 +27,9 @@ use crate::plugin::check;
 use crate::plugin::error::{PluginError, PluginErrorKind};
 use crate::plugin::name::hash;
 use crate::plugin::objects::{Objects, Obsolete, crash, is_part_of, obstacle};
+use crate::plugin::origin::{Inputs, Reuse, origin_of};
 use crate::plugin::rollout::{Rollout, Starting};
-use crate::plugin::spec::{Settings, Version, image_of, origin_of};
+use crate::plugin::spec::{Settings, Version, image_of};
 
 pub(crate) struct Initializer {
     key_hash: String,
@@ -46,22 +47,44 @@ impl Initializer {
 }
 
 impl Lifecycle {
-    /// Hashes the inputs of an initialization: the host's key, the component and the world. The
-    /// settings have a hash of their own. Returns `None` if this handle has no initializer.
-    pub(super) async fn inputs(&self, component: Bytes) -> Result<Option<String>, PluginError> {
+    /// Returns `None` if this handle has no initializer.
+    pub(super) async fn inputs(&self, component: Bytes) -> Result<Option<Inputs>, PluginError> {
         let Some(initializer) = &self.initializer else {
             return Ok(None);
         };
-        let component = joined(spawn_blocking(move || hash(&component)).await)?;
-        let inputs = format!("{}{component}{}", initializer.key_hash, hash(self.world));
-        Ok(Some(hash(inputs.as_bytes())))
+        Ok(Some(Inputs {
+            key_hash: initializer.key_hash.clone(),
+            component_hash: joined(spawn_blocking(move || hash(&component)).await)?,
+            world: self.world,
+        }))
     }
 
-    /// Avoids a second initialization: if the current image was made from the same inputs and
-    /// settings, writes the Deployment with that image. Returns `None` if a new image is needed.
+    /// Returns whether the current image was made from the same inputs and settings. If the world
+    /// may have changed, this checks the component, and adds its temporary image to `images`.
+    pub(super) async fn can_keep_image(
+        &self,
+        inputs: &Inputs,
+        component: &Bytes,
+        settings: Option<&Settings>,
+        images: &mut BTreeSet<String>,
+    ) -> Result<bool, PluginError> {
+        let before = Objects::find(&self.api.current_view().await?, &self.name)?;
+        let previous = before.as_ref().map_or(Value::Null, Objects::template);
+        let template = plain_template(&self.draft(before.as_ref(), settings, Some(inputs))?);
+        let reuse = inputs.reuse(&previous, &template);
+        if reuse == Reuse::AfterCheck {
+            let image = check::import(&self.api, &self.name, component.clone()).await?;
+            images.insert(image.clone());
+            check::verify(&self.api, &image, self.world, &template).await?;
+        }
+        Ok(reuse != Reuse::No)
+    }
+
+    /// Avoids a second initialization, and writes the Deployment with the current image. Returns
+    /// `None` if a new image is needed after all.
     pub(super) async fn keep_image(
         &self,
-        inputs: &str,
+        inputs: &Inputs,
         settings: Option<&Settings>,
     ) -> Result<Option<Rollout>, PluginError> {
         let view = self.api.current_view().await?;
@@ -70,7 +93,7 @@ impl Lifecycle {
         let mut deployment = self.draft(before.as_ref(), settings, Some(inputs))?;
         let template = plain_template(&deployment);
         let image = image_of(&previous);
-        let is_same = origin_of(&previous).is_some_and(|it| origin_of(&template) == Some(it));
+        let is_same = inputs.reuse(&previous, &template) != Reuse::No;
         if !is_same || !self.name.owns_image(image) || self.is_removed(image).await? {
             return Ok(None);
         }
