@@ -240,6 +240,7 @@ impl<'a> Stack<'a> {
             }
         }
         let mut plan = translate(self.project, target, !self.is_dry_run).await?;
+        plan.keep_unchanged_jobs(&Vec::from_iter(existing.own()));
         origin::record(&mut plan, self.project);
         originals::record(&mut plan);
         Ok(plan)
@@ -300,7 +301,7 @@ impl<'a> Stack<'a> {
         }
         let manifests = plan.services.iter().map(|service| &service.workload);
         let workloads: Vec<_> = manifests.map(unmounted::Workload::of).collect();
-        self.remove_leftovers(&existing).await?;
+        self.remove_leftovers(&existing, plan).await?;
         unmounted::warn(self.connection, &self.namespace, &workloads).await?;
         if let Some(timeout) = self.wait {
             self.await_ports(plan, timeout).await?;
@@ -528,8 +529,9 @@ impl<'a> Stack<'a> {
     }
 
     /// Deletes the files and images that no revision uses any more.
-    async fn remove_leftovers(&self, existing: &Existing<'_>) -> Result<()> {
-        let mut secrets = BTreeSet::new();
+    async fn remove_leftovers(&self, existing: &Existing<'_>, plan: &Plan) -> Result<()> {
+        let planned = plan.objects().filter(|object| kind_of(object) == "Secret");
+        let mut secrets: BTreeSet<String> = planned.map(name_of).map(str::to_owned).collect();
         let mut claims = BTreeSet::new();
         for kind in [
             "Deployment",

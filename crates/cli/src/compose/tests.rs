@@ -579,3 +579,90 @@ fn a_pod_names_its_indirect_dependencies_too() {
         "api,my-db"
     );
 }
+
+const SEED: &str = "services:
+  db: {image: postgres, environment: {PASSWORD: a}}
+  seed:
+    image: seed
+    restart: 'no'
+    command: [load, '--password=${PW}', '$(HOME)']
+    environment: {ROWS: '10'}
+    volumes: [{type: bind, source: DIR/rows.sql, target: /rows.sql, read_only: true}]
+    depends_on: {db: {condition: service_started, restart: true}}";
+
+/// Returns the name of the Job that an apply of `model` plans for the service `seed`.
+fn seed_job(home: &Home, model: &str, existing: &[Value]) -> String {
+    let mut plan = home.translate(model).unwrap();
+    plan.keep_unchanged_jobs(&Vec::from_iter(existing));
+    let name = plan.services[1].workload["metadata"]["name"].as_str();
+    name.unwrap().to_owned()
+}
+
+/// Checks that the Job `seed-earlier` stays until the user changes something.
+fn check_seed_runs_only_after_a_change(home: &Home, existing: &mut [Value]) {
+    assert_eq!(seed_job(home, SEED, existing), "seed-earlier");
+    for (old, new) in [
+        ("'10'", "'11'"),
+        ("load", "dump"),
+        ("=${PW}", "=x${PW}"),
+        ("image: seed", "image: seed:2"),
+        ("PASSWORD: a", "PASSWORD: b"),
+    ] {
+        let changed = SEED.replace(old, new);
+        assert_ne!(seed_job(home, &changed, existing), "seed-earlier", "{new}");
+    }
+    home.write("rows.sql", "other rows");
+    assert_ne!(seed_job(home, SEED, existing), "seed-earlier");
+    home.write("rows.sql", "rows");
+    let job = existing.iter_mut().find(|it| it["kind"] == "Job").unwrap();
+    job["status"] = json!({"conditions": [{"type": "Failed", "status": "True"}]});
+    assert_ne!(seed_job(home, SEED, existing), "seed-earlier");
+}
+
+#[test]
+fn an_unchanged_job_stays_however_another_version_has_translated_it() {
+    let mut home = Home::new();
+    home.write("rows.sql", "rows");
+    let mut plan = home.translate(SEED).unwrap();
+    let job = &mut plan.services[1].workload;
+    job["metadata"]["name"] = "seed-earlier".into();
+    job["spec"]["template"]["spec"]["containers"][0]["args"] = json!(["another", "way"]);
+    plan.keep_unchanged_jobs(&[]);
+    home.apply(&plan);
+    let mut existing = Vec::from_iter(plan.objects().cloned());
+    check_seed_runs_only_after_a_change(&home, &mut existing);
+}
+
+#[test]
+fn the_record_of_a_job_is_the_same_in_every_version() {
+    let model = "services: {seed: {image: 'seed:1', restart: 'no', environment: {A: b}}}";
+    let mut plan = Home::new().translate(model).unwrap();
+    plan.keep_unchanged_jobs(&[]);
+    let record = plan.services[0].supporting.last().unwrap();
+    assert_eq!(record["metadata"]["name"], "seed-definition");
+    let values = Vec::from_iter(record["data"].as_object().unwrap().values());
+    assert_eq!(values, ["MTgyOTY3ZGIwN2Y2"]);
+}
+
+#[test]
+fn an_unchanged_job_of_a_version_that_had_the_values_in_its_manifests_stays() {
+    let home = Home::new();
+    home.write("rows.sql", "rows");
+    let plan = home.translate(SEED).unwrap();
+    let is_for_variables = |it: &&Value| it["metadata"]["name"].to_string().contains("-env-");
+    let existing = plan.objects().filter(|it| !is_for_variables(it)).cloned();
+    let mut existing = Vec::from_iter(existing);
+    for object in &mut existing {
+        let container = "/spec/template/spec/containers/0";
+        if object["kind"] == "Deployment" {
+            let container = object.pointer_mut(container).unwrap();
+            container["env"] = json!([{"name": "PASSWORD", "value": "a"}]);
+        } else if object["kind"] == "Job" {
+            object["metadata"]["name"] = "seed-earlier".into();
+            let container = object.pointer_mut(container).unwrap();
+            container["args"] = json!(["load", "--password=hush", "$$(HOME)"]);
+            container["env"] = json!([{"name": "ROWS", "value": "10"}]);
+        }
+    }
+    check_seed_runs_only_after_a_change(&home, &mut existing);
+}

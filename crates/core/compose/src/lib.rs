@@ -10,12 +10,15 @@
 //! | `key` | reading the model, so that no key is dropped in silence |
 //! | `pod`, `mounts`, `devices`, `pre_start`, `network`, `policy`, `workload` | the keys of a service |
 //! | `variables` | moving the variables' values, also those in commands, into a Secret |
+//! | `definition`, `jobs` | whether a Job that the cluster has still stands for its service |
 //! | `image_volumes` | the claims for an image's `VOLUME`, which `coracle run` has too |
 
+mod definition;
 mod devices;
 mod image;
 pub mod image_volumes;
 mod input;
+mod jobs;
 mod key;
 mod mounts;
 mod network;

@@ -24,6 +24,8 @@ const HEALTH_SECONDS: u64 = 30;
 const HEALTH_RETRIES: u64 = 3;
 /// The default `start_interval`. It is below Docker's, because it delays every failover.
 const START_INTERVAL_SECONDS: u64 = 2;
+/// How the names of the variables begin that hold the words of a command.
+pub(crate) const WORD_PREFIX: &str = "CORACLE_";
 
 /// A service while it is being translated.
 pub(crate) struct Draft<'a> {
@@ -185,7 +187,7 @@ impl Draft<'_> {
 fn store_words(key: &str, words: &[&str], container: &mut Value) -> Vec<String> {
     let mut names = Vec::new();
     for (index, word) in words.iter().enumerate() {
-        let name = format!("CORACLE_{}_{index}", key.to_uppercase());
+        let name = format!("{WORD_PREFIX}{}_{index}", key.to_uppercase());
         set_variable(container, &name, word);
         names.push(name);
     }

@@ -19,7 +19,11 @@ pub struct Service {
     pub workload: Value,
     /// A hash of the pod template.
     pub revision: String,
+    /// A hash of what the user has written for it.
+    pub(crate) definition: String,
     pub dependencies: Vec<Dependency>,
+    /// The services whose changes replace it too, as indexes into [`crate::Plan::services`].
+    pub(crate) restarts_with: Vec<usize>,
     /// The names of the services that it depends on, directly or through others.
     pub(crate) needed: BTreeSet<String>,
     /// The state from which its name leads to it.

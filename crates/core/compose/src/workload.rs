@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::key::Key;
 use crate::pod::{Draft, architecture};
 use crate::service::{Dependency, Service, State};
-use crate::{NODE_LABEL, REVISION_LABEL, network, object_name, policy};
+use crate::{NODE_LABEL, REVISION_LABEL, definition, network, object_name, policy};
 
 /// Compose's default `stop_grace_period`.
 const GRACE_SECONDS: u64 = 10;
@@ -79,6 +79,7 @@ pub(crate) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
 
     let mut hashed = template.to_string();
     let mut dependencies = Vec::new();
+    let mut restarts_with = Vec::new();
     for key in draft.key.get("depends_on").children() {
         let name = object_name(key.name);
         let Some(index) = earlier.iter().position(|service| service.name == name) else {
@@ -88,6 +89,7 @@ pub(crate) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
         };
         if key.get("restart").is_true() {
             hashed.push_str(&earlier[index].revision);
+            restarts_with.push(index);
         }
         let state = match key.get("condition").text() {
             Some("service_healthy" | COMPLETED) => State::Ready,
@@ -117,7 +119,10 @@ pub(crate) fn finish(mut draft: Draft<'_>, earlier: &[Service]) -> Service {
     let may_run_forever =
         matches!(restart, Restart::OnFailure { .. }) && !draft.is_awaited(COMPLETED);
     let start_period = draft.key.get("healthcheck").get("start_period");
+    let causes = Vec::from_iter(restarts_with.iter().map(|index| &earlier[*index]));
     Service {
+        definition: definition::hash(&draft, &causes),
+        restarts_with,
         name: draft.name,
         image: draft.request,
         copied: draft.copied,
