@@ -48,6 +48,12 @@ pub(crate) const OWN_PROPOSAL: ProposalId = ProposalId(u64::MAX);
 )]
 pub struct NewerLevel(u32);
 
+/// Returns the version that a member reports. It has the feature level, because the builds between
+/// two numbered releases differ in nothing else that an upgrade depends on.
+pub fn member_version() -> String {
+    format!("{}+level.{FEATURE_LEVEL}", env!("CARGO_PKG_VERSION"))
+}
+
 /// Checks that a member of this version could start from a state.
 ///
 /// # Errors

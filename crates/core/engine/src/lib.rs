@@ -36,7 +36,7 @@ pub use control_plane::{
 };
 pub use feature_level::{
     FEATURE_LEVEL, HOST_ERRORS_LEVEL, NewerLevel, RESTORES_LEVEL, SHARED_BARRIERS_LEVEL,
-    check_level,
+    check_level, member_version,
 };
 pub use inbox::{InboxOrder, Priority};
 pub use input::{CLOCK_DRIFT_MAX, Input, ProposalId, clock_jumped};

@@ -209,7 +209,7 @@ impl Peers {
             .ok()?;
         Some(MemberReport {
             status: Some(status),
-            version: env!("CARGO_PKG_VERSION").into(),
+            version: coracle_engine::member_version(),
             wall: None,
             lan: None,
             neighbors: self.network.get().map(|network| network.neighbors()),

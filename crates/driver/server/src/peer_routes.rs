@@ -89,7 +89,7 @@ async fn answer(
             let wall = Some(server.replica.now().wall);
             Ok(json(&MemberReport {
                 status,
-                version: env!("CARGO_PKG_VERSION").into(),
+                version: coracle_engine::member_version(),
                 wall,
                 lan: server.api.lan_report(),
                 neighbors: Some(network.neighbors()),
