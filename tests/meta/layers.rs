@@ -58,6 +58,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "disk",
             "engine",
             "key-value",
+            "network",
             "node-driver",
             "os",
             "peers",

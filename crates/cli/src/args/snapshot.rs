@@ -32,6 +32,7 @@ pub(crate) enum SnapshotCommand {
     /// Verify a backup and summarize its contents
     ///
     /// For the directory of a schedule, it lists all backups and verifies the latest complete one.
+    /// It also names the objects that this version would not serve, so run it before an upgrade.
     Inspect {
         /// The backup file, the directory of a schedule, or DIRECTORY/ID for one of its backups
         file: PathBuf,

@@ -248,6 +248,12 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
         print_line(&format!("It lacks the {missing}"));
     }
     print_line("All checksums are valid.");
+    if !summary.unserved.is_empty() {
+        print_line("This version of Coracle would not serve:");
+    }
+    for object in &summary.unserved {
+        print_line(&format!("  {object}"));
+    }
     Ok(())
 }
 

@@ -35,6 +35,7 @@ pub mod restore;
 mod room;
 mod save;
 pub mod schedule;
+mod unserved;
 
 pub use directory::{ScheduledBackup, has_scheduled_backups};
 pub use gather::{BackupReport, Saver};

@@ -26,6 +26,7 @@ use crate::key::BackupKey;
 use crate::left_out::left_out;
 use crate::parts::{Opened, Part, PartError, Parts, unusable};
 use crate::repository;
+use crate::unserved::Unserved;
 
 /// A summary of a verified backup.
 ///
@@ -75,6 +76,9 @@ pub struct BackupSummary {
     pub missing: Vec<String>,
     /// The data that workloads keep outside Coracle, such as in a bind mount, and that no backup has.
     pub left_out: Vec<String>,
+    /// The objects that this version would not serve, each with the reason. An earlier version may
+    /// still do so. Only [`inspect_backup`] looks for them.
+    pub unserved: Vec<String>,
 }
 
 /// An open backup, which can be read several times.
@@ -169,10 +173,14 @@ impl Loaded {
     }
 
     fn verify(mut self, file: &Path) -> Result<BackupSummary, Error> {
+        let mut unserved = Unserved::of(&self.store.view());
         self.read_parts(file, &mut |part, bytes| match part {
             Part::Image { .. } => io::copy(bytes, &mut io::sink()).map(drop),
-            Part::Volume { .. } => archive::measure(bytes).map(drop),
+            Part::Volume { claim, .. } => {
+                archive::visit_files(bytes, &mut |path| unserved.add_file(claim, path))
+            }
         })?;
+        self.summary.unserved = unserved.into_reasons();
         Ok(self.summary)
     }
 }
@@ -318,6 +326,7 @@ fn load(opened: Opened, file: &Path) -> Result<Loaded, Error> {
         files: Vec::new(),
         missing: Vec::new(),
         left_out: left_out(&view, None),
+        unserved: Vec::new(),
     };
     Ok(Loaded {
         summary,

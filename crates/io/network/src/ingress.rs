@@ -63,6 +63,12 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The number of statuses that are written at once, so that they share the syncs of the log.
 const STATUS_WRITES_MAX: usize = 32;
 
+/// Returns why Ingresses of a view get no requests because of their annotations.
+pub fn unserved(view: &View) -> impl Iterator<Item = Fault> {
+    let faults = Routes::of(view).faults.into_iter();
+    faults.filter(|fault| annotations::CLOSING_REASONS.contains(&fault.reason))
+}
+
 /// The listening addresses of Ingresses. A protocol without an address is not served.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IngressOptions {

@@ -459,6 +459,17 @@ pub fn measure(archive: &mut dyn Read) -> io::Result<u64> {
     Ok(scan(archive, |_, _, _| Ok(()))?.1)
 }
 
+/// Like [`measure`], but passes the path of each regular file in the volume to `visit`.
+pub fn visit_files(archive: &mut dyn Read, visit: &mut dyn FnMut(&Path)) -> io::Result<()> {
+    let scanned = scan(archive, |path, _, contents| {
+        if let (Ok(path), Some(_)) = (path.strip_prefix(FILES), contents) {
+            visit(path);
+        }
+        Ok(())
+    });
+    scanned.map(drop)
+}
+
 /// What a database would find in an archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Payload {

@@ -139,6 +139,13 @@ const PROTECTING_HOST: [&str; 6] = [
     "verify-client",
     "tls.options",
 ];
+/// The reasons of the Events that say that an Ingress gets no requests.
+pub(super) const CLOSING_REASONS: [&str; 4] = [
+    "AnnotationInvalid",
+    "AnnotationNotSupported",
+    "BackendNotSupported",
+    "ProtectionNotSupported",
+];
 /// The maximum number of address ranges in one annotation.
 const RANGES_MAX: usize = 1000;
 /// The maximum number of annotations that one Event lists.
