@@ -57,7 +57,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "credentials",
             "disk",
             "engine",
-            "key-value",
             "network",
             "node-driver",
             "os",
@@ -588,6 +587,10 @@ const PROPOSERS: &[(&str, &str)] = &[
     (
         "run_proposer",
         "answers a member controller, whose queue retries",
+    ),
+    (
+        "carry_out",
+        "answers the controller of restores, whose queue retries",
     ),
     ("publish", "writes an admin token without a precondition"),
     (

@@ -8,7 +8,7 @@ use coracle_swarm::Mutation;
 use coracle_swarm::seeds::Plan;
 
 /// Every mutation, with the first seed that exposes it.
-const CAUGHT: [(Mutation, u64); 36] = [
+const CAUGHT: [(Mutation, u64); 37] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::AckBeforeFsync, 20),
     (Mutation::AnswerBeforeCommit, 1),
@@ -47,6 +47,7 @@ const CAUGHT: [(Mutation, u64); 36] = [
     (Mutation::KeysForLeavingMember, 3),
     (Mutation::BarrierOutlivesRequest, 1),
     (Mutation::BarrierOutlivesHostCall, 8),
+    (Mutation::RestoreUnrecorded, 3),
 ];
 
 /// How many seeds are tried, starting at the recorded one. A change in the random draws shifts the

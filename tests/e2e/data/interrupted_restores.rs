@@ -1,8 +1,11 @@
-//! A restore with `--existing replace` that is refused, fails, is canceled, or loses its client.
+//! A restore with `--existing replace` that is refused, fails, is canceled, or loses its client or
+//! its member.
 
 use std::fs;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
+use coracle_api::annotations::UNFINISHED_RESTORE;
+use coracle_api::annotations::restore::HELD_SPEC;
 use serde_json::json;
 
 use crate::harness::{
@@ -11,7 +14,14 @@ use crate::harness::{
 use crate::tests;
 
 tests! {
-    an_interrupted_replacement_is_failing_until_it_is_repeated: [WasmTargets],
+    a_restore_finishes_without_its_client: [WasmTargets],
+    a_client_that_wakes_up_changes_nothing: [WasmTargets],
+    a_member_that_restarts_finishes_its_restore: [WasmTargets],
+    the_leader_rolls_back_the_restore_of_a_lost_member: [WasmTargets, Members(3)],
+    a_second_restore_is_refused_until_the_first_is_canceled: [WasmTargets],
+    a_bucket_goes_back_whole_and_newer_objects_are_listed: [],
+    a_restore_returns_when_the_restored_version_answers: [WasmTargets],
+    a_half_replaced_namespace_is_failing_until_its_restore_is_repeated: [WasmTargets],
     another_member_refuses_to_keep_what_is_half_replaced_and_keeps_an_undo: [WasmTargets, Members(3)],
     a_canceled_restore_starts_the_application_again: [WasmTargets],
     a_restore_that_fails_late_brings_the_old_data_back: [WasmTargets],
@@ -61,8 +71,8 @@ fn save_and_change(cluster: &Cluster, class: &str) -> Notes {
     notes
 }
 
-/// Sends a signal to a restore that has stopped the workloads, and waits for a pod that takes long.
-fn interrupt_restore(cluster: &Cluster, signal: &str) {
+/// Starts a restore, which stops the workloads and then waits for a pod that takes long.
+fn start_slow_restore(cluster: &Cluster) -> Child {
     let slow = json!({"preStop": {"sleep": {"seconds": 600}}});
     let container = json!({"name": "main", "image": "idle:1", "lifecycle": slow});
     let pod = json!({"terminationGracePeriodSeconds": 600, "containers": [container]});
@@ -79,28 +89,51 @@ fn interrupt_restore(cluster: &Cluster, signal: &str) {
 
     let line = format!("{RESTORE} replace");
     let mut command = cluster.coracle_command(&line.split(' ').collect::<Vec<_>>());
-    let mut restore = command
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    let restore = command.spawn().unwrap();
     eventually("the workloads are stopped", || {
         let replicas = cluster.fields("statefulsets", "/spec/replicas");
         (replicas == ["0", "0"]).then_some(()).ok_or(replicas)
     });
-    // A closed terminal must not end it.
-    for signal in ["-HUP", signal] {
-        let mut kill = Command::new("kill");
-        kill.args([signal, &restore.id().to_string()]);
-        finish(kill).ok();
-    }
-    assert!(!restore.wait().unwrap().success());
+    restore
+}
+
+fn end_slow_pod(cluster: &Cluster) {
     cluster.delete("statefulset/slow");
     let at_once = json!({"gracePeriodSeconds": 0});
     eventually("the slow pod is gone", || {
         let code = cluster.request("DELETE", "pod/slow-0", &at_once).code;
         (code == 404).then_some(()).ok_or(code)
     });
+}
+
+fn send_signal(client: &Child, signal: &str) {
+    let mut kill = Command::new("kill");
+    kill.args([signal, &client.id().to_string()]);
+    finish(kill).ok();
+}
+
+/// Ends the client of a slow restore, and then the pod that the restore waits for.
+fn interrupt_restore(cluster: &Cluster, signal: &str) {
+    let mut restore = start_slow_restore(cluster);
+    // A closed terminal must not end it.
+    send_signal(&restore, "-HUP");
+    send_signal(&restore, signal);
+    assert!(!restore.wait().unwrap().success());
+    end_slow_pod(cluster);
+}
+
+/// Leaves the marks of a restore that could not roll back, or whose client of 3c4f8090 was killed.
+fn leave_half_replaced(cluster: &Cluster) {
+    for object in HALF_REPLACED {
+        let mark = json!({UNFINISHED_RESTORE: "2026-01-05T08:00:00Z"});
+        let mut patch = json!({"metadata": {"annotations": mark}});
+        if !object.starts_with("persistentvolumeclaim/") {
+            patch["metadata"]["annotations"][HELD_SPEC] = r#"{"replicas":1}"#.into();
+            patch["spec"] = json!({"replicas": 0});
+        }
+        cluster.patch(&object.replace("persistentvolumeclaim/", "pvc/"), patch);
+    }
 }
 
 /// Waits until the status names everything that is half replaced, and returns it.
@@ -137,10 +170,128 @@ fn until_restored(cluster: &Cluster, notes: Notes) {
     assert!(!sets.contains("unfinished-restore"), "{sets}");
 }
 
-fn an_interrupted_replacement_is_failing_until_it_is_repeated() {
+fn a_restore_finishes_without_its_client() {
     let cluster = cluster_on_node_a();
     let notes = save_and_change(&cluster, "local");
     interrupt_restore(&cluster, "-KILL");
+    until_restored(&cluster, notes);
+    eventually("the replaced volume is gone", || {
+        let volumes = cluster.names("/api/v1/persistentvolumes");
+        (volumes.len() == 1).then_some(()).ok_or(volumes)
+    });
+}
+
+fn a_client_that_wakes_up_changes_nothing() {
+    let cluster = cluster_on_node_a();
+    let notes = save_and_change(&cluster, "replicated");
+    let mut sleeper = start_slow_restore(&cluster);
+    send_signal(&sleeper, "-STOP");
+    end_slow_pod(&cluster);
+    eventually("another restore succeeds", || {
+        let second = run(&cluster, &format!("{RESTORE} replace"));
+        (second.code == Some(0)).then_some(()).ok_or(second)
+    });
+    notes.until_served(&cluster, &["monday"]);
+    notes.add(&cluster, "wednesday");
+
+    send_signal(&sleeper, "-CONT");
+    sleeper.wait().unwrap();
+    notes.until_served(&cluster, &["monday", "wednesday"]);
+    until_healthy(&cluster);
+}
+
+fn a_member_that_restarts_finishes_its_restore() {
+    let mut cluster = cluster_on_node_a();
+    let notes = save_and_change(&cluster, "local");
+    let mut client = start_slow_restore(&cluster);
+    client.kill().unwrap();
+    client.wait().unwrap();
+    cluster.kill();
+    cluster.start(&["--name", "a"]);
+    end_slow_pod(&cluster);
+    until_restored(&cluster, notes);
+}
+
+fn the_leader_rolls_back_the_restore_of_a_lost_member() {
+    let [mut a, b, _c] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
+    let notes = save_and_change(&a, "replicated");
+    let mut client = start_slow_restore(&a);
+    client.kill().unwrap();
+    client.wait().unwrap();
+    a.kill();
+
+    notes.until_served(&b, &["monday", "tuesday"]);
+    assert_eq!(b.field("deployment/web", "/spec/replicas"), "1");
+}
+
+fn a_second_restore_is_refused_until_the_first_is_canceled() {
+    let cluster = cluster_on_node_a();
+    let notes = save_and_change(&cluster, "local");
+    let mut first = start_slow_restore(&cluster);
+    let explanation = run(&cluster, "why deployment/web").stdout;
+    assert_has(&explanation, "waits for a restore");
+
+    let refusal = run(&cluster, &format!("{RESTORE} replace")).fails();
+    assert_has(&refusal, "another restore runs");
+    Advice::at(&refusal, "another restore runs")
+        .run(&cluster)
+        .ok();
+    assert!(!first.wait().unwrap().success());
+    end_slow_pod(&cluster);
+    until_unchanged(&cluster, notes);
+    assert_has(&run(&cluster, "snapshot cancel").fails(), "no restore runs");
+}
+
+fn a_bucket_goes_back_whole_and_newer_objects_are_listed() {
+    let cluster = cluster_on_node_a();
+    run(&cluster, "kv set accounts ann 100").ok();
+    run(&cluster, "snapshot save a.backup").ok();
+    run(&cluster, "kv set accounts ann 40").ok();
+    run(&cluster, "kv set accounts bob 60").ok();
+    run(&cluster, "kv set visits today 7").ok();
+    cluster.create("configmap/later", json!({}));
+
+    let report = run(&cluster, &format!("{RESTORE} replace")).ok();
+    assert_eq!(run(&cluster, "kv get accounts ann").ok(), "100");
+    run(&cluster, "kv get accounts bob").fails();
+    assert_eq!(run(&cluster, "kv get visits today").ok(), "7");
+    let (_, newer) = report.split_once("newer than the backup").unwrap();
+    assert_has(newer, "configmap/later");
+    assert_has(newer, "bucket visits");
+
+    Advice::at(&report, "To undo the changes")
+        .run(&cluster)
+        .ok();
+    assert_eq!(run(&cluster, "kv get accounts bob").ok(), "60");
+}
+
+fn a_restore_returns_when_the_restored_version_answers() {
+    let cluster = cluster_on_node_a();
+    let notes = Notes::start(&cluster, "notes", "a");
+    // The pod is ready only some seconds after its start.
+    let probe = json!({"tcpSocket": {"port": 8080}, "initialDelaySeconds": 3, "periodSeconds": 1});
+    let container = json!({"op": "add", "path": "/spec/template/spec/containers/0/readinessProbe", "value": probe});
+    let path = "/apis/apps/v1/namespaces/default/statefulsets/notes";
+    let patch = json!([container]).to_string().into_bytes();
+    let patched = cluster
+        .http()
+        .send("PATCH", path, "application/json-patch+json", patch);
+    patched.unwrap().ok();
+    cluster.until_ready("statefulset/notes");
+    notes.add(&cluster, "monday");
+    run(&cluster, "snapshot save a.backup").ok();
+    notes.add(&cluster, "tuesday");
+
+    run(&cluster, &format!("{RESTORE} replace")).ok();
+    let ready = cluster.field("pod/notes-0", "/status/containerStatuses/0/ready");
+    assert_eq!(ready, "true");
+    assert_eq!(cluster.read(&notes.url("")).ok().text, "monday\n");
+}
+
+fn a_half_replaced_namespace_is_failing_until_its_restore_is_repeated() {
+    let cluster = cluster_on_node_a();
+    let notes = save_and_change(&cluster, "local");
+    leave_half_replaced(&cluster);
 
     let refusal = run(&cluster, &format!("{RESTORE} keep")).fails();
     assert_has(&refusal, "repeat it with `--existing replace`");
@@ -173,7 +324,7 @@ fn another_member_refuses_to_keep_what_is_half_replaced_and_keeps_an_undo() {
         let sent = http.send("POST", &path, "application/octet-stream", backup.clone());
         sent.unwrap()
     };
-    interrupt_restore(&a, "-KILL");
+    leave_half_replaced(&a);
     until_reported(&b);
 
     until_reported(&c);
@@ -196,7 +347,7 @@ fn another_member_refuses_to_keep_what_is_half_replaced_and_keeps_an_undo() {
 fn a_restore_can_be_given_up() {
     let cluster = cluster_on_node_a();
     let notes = save_and_change(&cluster, "local");
-    interrupt_restore(&cluster, "-KILL");
+    leave_half_replaced(&cluster);
     for object in HALF_REPLACED {
         let explanation = run(&cluster, &format!("why {object}")).stdout;
         Advice::at(&explanation, "kubectl patch ")

@@ -307,6 +307,9 @@ fn directories_and_archives_are_restored_with_their_owners_and_modes() {
     assert!(fill().fails().contains("create the claim first"));
     create_claim(&a, "data", "replicated", "a");
     fill().ok();
+    // These are the files of the empty volume.
+    until_kept(&a, "replaced", 1);
+    run(&a, "volume purge --all --yes").ok();
 
     assert!(
         run(&a, "volume restore data --from empty")
@@ -316,11 +319,6 @@ fn directories_and_archives_are_restored_with_their_owners_and_modes() {
     a.write("empty/other", "");
     run(&a, "volume restore data --from empty").ok();
     let id = until_kept(&a, "replaced", 1).remove(0);
-    let volume = a.field("pvc/data", "/spec/volumeName");
-    let archive = a
-        .data_dir()
-        .join(format!("volumes/{volume}.replaced-{id}.tar"));
-    fs::copy(&archive, a.path("replaced.tar")).unwrap();
     run(&a, &format!("volume restore data --kept {id}")).ok();
     a.delete("pvc/data");
     until_kept(&a, "deleted", 1);
@@ -328,7 +326,7 @@ fn directories_and_archives_are_restored_with_their_owners_and_modes() {
     a.coracle(&["volume", "export", "data", &data_dir, "-o", "exported.tar"])
         .ok();
 
-    for source in ["files", "replaced.tar", "exported.tar"] {
+    for source in ["files", "exported.tar"] {
         let note = local_claim(&a, source, "a").join("note");
         run(&a, &format!("volume restore {source} --from {source}")).ok();
         assert_eq!(fs::read_to_string(&note).unwrap(), "monday");
@@ -338,7 +336,8 @@ fn directories_and_archives_are_restored_with_their_owners_and_modes() {
             [999, 998, 0o640]
         );
     }
-    fs::write(a.path("cut.tar"), &fs::read(archive).unwrap()[..1536]).unwrap();
+    let archive = fs::read(a.path("exported.tar")).unwrap();
+    fs::write(a.path("cut.tar"), &archive[..1536]).unwrap();
     assert!(
         run(&a, "volume restore files --from cut.tar")
             .fails()

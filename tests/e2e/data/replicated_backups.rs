@@ -128,12 +128,10 @@ fn a_backup_restores_a_replicated_claim_or_the_whole_cluster() {
     a.coracle(&["volume", "restore", "notes", "--from", "a.backup"])
         .ok();
     notes.until_served(&a, &["monday"]);
-    let kept = fs::read_dir(a.data_dir().join("volumes")).unwrap();
-    let mut kept = kept.filter_map(|entry| fs::read(entry.unwrap().path()).ok());
-    assert!(
-        kept.any(|archive| archive.windows(7).any(|word| word == b"tuesday")),
-        "the replaced files stay"
-    );
+    let kept = until_kept(&a, "replaced", 1).remove(0);
+    a.coracle(&["volume", "restore", "notes", "--kept", &kept])
+        .ok();
+    notes.until_served(&a, &["monday", "tuesday"]);
 
     let mut new = Cluster::not_started();
     let directory = new.data_dir().to_str().unwrap().to_owned();

@@ -103,9 +103,13 @@ impl Schemas {
     fn find_alias(&self, file: &str, path: &syn::Path) -> Option<(String, Type)> {
         let name = last_name(path);
         let owner = self.crate_of_path(file, path);
-        let (file, source) = self.sources.iter().find(|(file, source)| {
-            crate_of(file) == owner && source.contains(&format!("\npub type {name} ="))
-        })?;
+        let mut own = self.sources.iter().filter(|it| crate_of(it.0) == owner);
+        let alias = format!("\npub type {name} =");
+        let (file, source) = own.clone().find(|(_, source)| source.contains(&alias))?;
+        // Another module of the crate may have a type of the same name.
+        if own.any(|(file, _)| self.find_in_file(file, &name).is_some()) {
+            return None;
+        }
         let items = syn::parse_file(source).unwrap().items;
         items.into_iter().find_map(|item| match item {
             Item::Type(alias) if alias.ident == name => Some((file.clone(), *alias.ty)),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
-use super::{ClusterSelector, seconds};
+use super::{ClusterSelector, NamespaceOption, seconds};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -42,8 +42,8 @@ pub(crate) enum SnapshotCommand {
     /// Restore one namespace into the running cluster, or a whole cluster on any machine
     ///
     /// With --namespace, this restores that namespace's objects, images, key-value data and claims.
-    /// It starts the workloads only after their data is back. After a failure or Ctrl-C, it brings
-    /// the old state back.
+    /// It returns when the restored workloads answer. After a failure or Ctrl-C, the cluster brings
+    /// the old state back. If the command is killed after its upload, the restore goes on.
     ///
     /// Otherwise it creates a one-member cluster in --data-dir. Clients can keep using their
     /// kubeconfig. Their watches expire, so they relist. Never restart the old members, because they
@@ -67,6 +67,13 @@ pub(crate) enum SnapshotCommand {
         kubeconfig: Option<PathBuf>,
         #[command(flatten)]
         key: BackupKey,
+    },
+    /// Cancel the restore that runs in a namespace, and bring the old state back
+    Cancel {
+        #[command(flatten)]
+        namespace: NamespaceOption,
+        #[command(flatten)]
+        selector: ClusterSelector,
     },
 }
 

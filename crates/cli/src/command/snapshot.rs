@@ -28,6 +28,13 @@ pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
             state_only,
             selector,
         } => save(&file, passphrase_file.as_deref(), state_only, &selector).await,
+        SnapshotCommand::Cancel {
+            namespace,
+            selector,
+        } => {
+            let connection = connection::connect(&selector).await?;
+            namespace::cancel(&connection, namespace.on(&connection)).await
+        }
         SnapshotCommand::Inspect { file, key } => inspect(&file, &key),
         SnapshotCommand::Restore {
             file,

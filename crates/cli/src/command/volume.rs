@@ -7,7 +7,9 @@ pub(super) mod replicated;
 mod restore;
 
 use anyhow::{Context as _, Result, bail};
-use coracle::cli::restore::{SHORT_WAIT, Withdrawal, check_node, new_move_id, stays, until_volume};
+use coracle::cli::restore::{
+    SHORT_WAIT, Session, Withdrawal, check_node, new_move_id, stays, until_volume,
+};
 use coracle_api::storage::{MOVED_FROM, Move};
 use coracle_api::typed::{AnyObject, PersistentVolume};
 use coracle_routes::table::CancelClaimDeletion;
@@ -95,6 +97,16 @@ async fn cancel(claim: &Claim) -> Result<()> {
             .call(CancelClaimDeletion, &parameters, &())
             .await?;
         print_line(&format!("The claim {name} is no longer being deleted."));
+        return Ok(());
+    }
+    if let Some((restore, state)) =
+        Session::running(&connection, claim.namespace.on(&connection)).await?
+        && state.plan.claims.iter().any(|it| it.claim == *name)
+    {
+        restore.cancel().await?;
+        print_line(&format!(
+            "The restore is canceled, and the claim {name} has its files."
+        ));
         return Ok(());
     }
     let volume = claim_on(&connection, claim).volume().await?;

@@ -86,8 +86,8 @@ impl Cluster {
     /// claims, its keys, and the images that it uses. The backup may be from another cluster.
     ///
     /// [`Existing::Replace`] first stops the workloads, and saves what it replaces for
-    /// [`Self::undo_restore`]. Workloads start only once their data is back. A finished Job stays
-    /// finished.
+    /// [`Self::undo_restore`]. Workloads start only once their data is back, and this returns when
+    /// those answer that did so at the time of the backup. A finished Job stays finished.
     ///
     /// ```
     /// # #[tokio::main]
@@ -112,9 +112,11 @@ impl Cluster {
     ///   [`ErrorKind::NotFound`] if the backup has no such namespace.
     /// - With [`Existing::Refuse`], a conflict is an [`ErrorKind::Api`] with the status code 409.
     /// - If the backup lacks something, such as the files of a claim that has none today, it
-    ///   restores the rest and fails with [`ErrorKind::Failed`].
+    ///   restores the rest and fails with [`ErrorKind::Failed`]. So it does if a restored workload
+    ///   does not answer.
+    /// - While another restore runs in the namespace, it fails with the status code 409.
     ///
-    /// After any other error, the namespace is as it was. If the future is dropped, the member
+    /// After any other error, the namespace is as it was. If the future is dropped, the cluster
     /// brings that state back by itself.
     pub async fn restore_namespace(
         &self,

@@ -67,6 +67,13 @@ pub const MOVED_FROM: &str = "coracle.dev/moved-from";
 /// until a restore has filled it. A new volume inherits the annotation from its claim, so it is
 /// protected from the start.
 pub const RESTORE_PENDING: &str = "coracle.dev/restore-pending";
+/// The annotation on a volume whose place a restore is about to give to a new one. Its nodes then
+/// keep its files as replaced, and not as deleted.
+pub const REPLACED: &str = "coracle.dev/replaced";
+/// The namespace of the claims through which a restore fills new volumes, and the prefix of their
+/// names. No tenant can touch them there, and no quota counts them.
+pub const STAGING_NAMESPACE: &str = "kube-system";
+pub const STAGING_PREFIX: &str = "coracle-restore-";
 /// The key in a replicated volume's `volumeAttributes` that names the node whose local directory
 /// still has the files. Only such a volume can become a local one again.
 pub const CONVERTING_FROM: &str = "convertingFrom";
@@ -144,6 +151,13 @@ pub fn claim_of(volume: &Object) -> Option<ObjectKey> {
 /// The value of [`attribute::CLAIM`] for this claim.
 pub fn claim_attribute(claim: &ObjectKey) -> String {
     format!("{}/{}", claim.namespace, claim.name)
+}
+
+/// Whether a value of [`attribute::CLAIM`] names a claim through which a restore fills a volume.
+pub fn is_staging(claim: &str) -> bool {
+    claim.split_once('/').is_some_and(|(namespace, name)| {
+        namespace == STAGING_NAMESPACE && name.starts_with(STAGING_PREFIX)
+    })
 }
 
 /// Returns the storage class of a claim or volume. An empty name explicitly requests no class,

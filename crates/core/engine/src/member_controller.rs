@@ -11,6 +11,7 @@ mod image_copies;
 mod manager;
 mod misplaced_pods;
 mod removed_nodes;
+mod restores;
 mod scale_from_zero;
 mod signer;
 mod standby_images;
@@ -49,6 +50,7 @@ pub use self::image_copies::{
 pub use self::manager::{Input, Job, MemberManager, Output};
 pub use self::misplaced_pods::MisplacedPods;
 pub use self::removed_nodes::RemovedNodes;
+pub use self::restores::{RestoreCall, RestoreIo, Restores, describe_progress};
 pub use self::scale_from_zero::{ScaleFromZero, StartEnded};
 pub use self::signer::{Issue, Requested, Signer};
 pub use self::standby_images::{StandbyCall, StandbyImage, StandbyImages};

@@ -11,13 +11,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::{Method, Request, Response, Status};
+use coracle_api::{Method, Reason, Request, Response, Status};
 use coracle_apiserver::{
     Callout, Heartbeats, Listing, Next, Proposed, RequestMachine, Resume, ServerOptions,
     TunnelSpec, Watcher,
 };
 use coracle_base::{Now, Rng};
 use coracle_raft::MemberId;
+use coracle_store::Transaction;
 
 use crate::credentials::{Credential, KeyHolder};
 use crate::membership::removed_node;
@@ -82,13 +83,16 @@ pub enum Requester {
         /// The term of [`crate::Output::Prepare`].
         term: u64,
     },
+    /// A controller that records its progress. Its write commits together with this transaction's
+    /// preconditions and writes, or not at all.
+    With(Arc<Transaction>),
 }
 
 impl Requester {
     fn term(&self) -> Option<u64> {
         match self {
             Self::Leader { term } => Some(*term),
-            Self::Unconditional | Self::Client(_) | Self::NodeOf(_) => None,
+            Self::Unconditional | Self::Client(_) | Self::NodeOf(_) | Self::With(_) => None,
         }
     }
 }
@@ -243,6 +247,18 @@ impl RequestHandler {
                         removed_node::guard_registration(&member.view(), id, &mut transaction)
                 {
                     return Step::Done(Reply::Response(status.into()));
+                }
+                if let Requester::With(along) = &self.requester {
+                    let view = member.view();
+                    if !along.preconditions.iter().all(|it| it.holds_in(&view)) {
+                        let message = "the state from which the request was decided has changed";
+                        let status = Status::failure(409, Some(Reason::Conflict), message);
+                        return Step::Done(Reply::Response(status.into()));
+                    }
+                    transaction
+                        .preconditions
+                        .extend_from_slice(&along.preconditions);
+                    transaction.writes.extend_from_slice(&along.writes);
                 }
                 let (proposal, step) = Proposal::retrying(member, now.mono, transaction);
                 self.proposal = Some(proposal);

@@ -469,34 +469,6 @@ pub fn buckets<'a>(view: &'a View, namespace: &str) -> BTreeMap<(&'a str, &'a st
     all
 }
 
-/// A key with its value and its place.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredValue {
-    pub account: String,
-    /// `BUCKET` or `SCOPE:BUCKET`.
-    pub bucket: String,
-    pub key: String,
-    pub value: Bytes,
-}
-
-/// Returns all keys of a namespace.
-///
-/// # Errors
-///
-/// Fails if a stored value cannot be read.
-pub fn stored_values(view: &View, namespace: &str) -> Result<Vec<StoredValue>, KeyValueError> {
-    let rows = keys_in(view, namespace).map(|row| {
-        let mut parts = row.key().name.splitn(3, '/').map(str::to_owned);
-        Ok(StoredValue {
-            account: parts.next().unwrap_or_default(),
-            bucket: parts.next().unwrap_or_default(),
-            key: parts.next().unwrap_or_default(),
-            value: value_of(row)?,
-        })
-    });
-    rows.collect()
-}
-
 /// Returns the full names of a ServiceAccount's non-empty buckets.
 pub fn buckets_of(view: &View, namespace: &str, account: &str) -> BTreeSet<String> {
     below(view, namespace, &format!("{account}/"))

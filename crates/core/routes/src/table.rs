@@ -4,6 +4,7 @@
 //! the rules that differ from [`Rules::DEFAULT`].
 
 use coracle_api::cluster::settings::ClusterSettings;
+use coracle_engine::recovery::namespace::requests::RestoreRequest;
 use coracle_key_value::VALUE_BYTES_MAX;
 use coracle_why::{Backups, Explanation, Overview, Verdicts};
 
@@ -29,11 +30,16 @@ pub const SQL_BYTES_MAX: usize = 8 << 20;
 pub const NAMESPACE_IMAGE_BYTES_MAX: usize = 48 << 20;
 /// The largest piece of a volume's upload.
 pub const UPLOAD_PIECE_BYTES_MAX: usize = 1 << 20;
+/// The largest request of a restore's client. It may have the largest object and half a MiB more.
+pub const RESTORE_REQUEST_BYTES_MAX: usize = 8 << 20;
 /// The largest step of a capture. It may name a page of files with the longest paths.
 pub const CAPTURE_STEP_BYTES_MAX: usize = 4 << 20;
 
 const TRANSFERS: Permission = Permission::Masters {
     because: "this route reaches the images and the volumes of every namespace",
+};
+const RESTORES: Permission = Permission::Masters {
+    because: "a restore writes any object and any file of a namespace",
 };
 const SCHEDULE: Permission = Permission::Masters {
     because: "a schedule writes and removes backups on a member's machine",
@@ -488,11 +494,35 @@ routes! {
     /// under the status code 422.
     ///
     /// The member keeps what the restore replaces, and the report's `undo` names it. After a failure,
-    /// or if the client disconnects, the member brings that state back.
+    /// or if the client disconnects, the cluster brings that state back. The response waits until the
+    /// restored workloads answer, and has the status code 422 if they do not.
     RestoreNamespace: POST "/namespaces/{namespace}/restore"
         (RestoreParameters, Binary) -> Json<RestoredNamespace> {
         permission: Permission::Masters { because: "the cluster's key opens every namespace of a backup" },
         slot: Slot::Stream,
+    }
+    /// Takes one of a client's steps in the restore of a namespace or a claim. The command
+    /// `coracle snapshot restore` sends this, so that it need not upload the whole backup.
+    ChangeRestore: POST "/namespaces/{namespace}/restore/record"
+        (NamespaceParameters, Json<RestoreRequest>) -> NoBody {
+        permission: RESTORES,
+        body_bytes_max: Some(RESTORE_REQUEST_BYTES_MAX),
+    }
+    /// Says how far a restore has got.
+    GetRestore: GET "/namespaces/{namespace}/restore/record"
+        (RestoreStateParameters, NoBody) -> Json<RestoreState> {
+        permission: RESTORES,
+        slot: Slot::Stream,
+    }
+    /// Uploads one piece of an image that a restore's plan needs.
+    UploadRestoredImage: PUT "/namespaces/{namespace}/restore/images"
+        (RestoredImageParameters, Binary) -> NoBody {
+        permission: RESTORES,
+        body_bytes_max: Some(UPLOAD_PIECE_BYTES_MAX),
+    }
+    /// Streams this member's backup of what a restore has replaced.
+    GetUndo: GET "/namespaces/{namespace}/restore/undos/{name}" (UndoParameters, NoBody) -> Binary {
+        permission: Permission::Masters { because: "a backup has the keys of the cluster" },
     }
     /// Returns how much a backup must leave free if it is written to the disk of the member's data.
     GetDiskReserve: GET "/snapshot/reserve" ((), NoBody) -> Json<DiskReserve> {

@@ -12,6 +12,7 @@ mod diagnostics;
 mod images;
 mod key_values;
 mod members;
+mod restores;
 mod volumes;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,7 @@ pub use diagnostics::*;
 pub use images::*;
 pub use key_values::*;
 pub use members::*;
+pub use restores::*;
 pub use volumes::*;
 
 /// The response of an operation that has nothing to report.

@@ -1,6 +1,6 @@
 //! The result of one rule: a cause, and where its evidence is.
 
-use coracle_api::annotations::restore::release_patch;
+use coracle_api::annotations::restore::{RUNNING, release_patch};
 use coracle_api::typed::AnyObject;
 use serde_json::Value;
 
@@ -93,19 +93,25 @@ impl Finding {
         })
     }
 
-    /// Explains a workload or a claim that the restore of its namespace has left half replaced. The
-    /// restore may be a client's, so the cluster cannot know whether it is still running.
+    /// Explains a workload or a claim that a restore is replacing, or has left half replaced.
     pub(crate) fn of_unfinished_restore(object: &Value) -> Option<Self> {
         let metadata = AnyObject(object).metadata();
         let saved_at = metadata.unfinished_restore()?;
         let namespace = shell_safe(metadata.namespace());
+        if saved_at == RUNNING {
+            let finding = Self::waiting(format!("{} waits for a restore.", title(object)));
+            return Some(finding.run(
+                "The cluster finishes it by itself. To bring the old state back instead, cancel it.",
+                format!("coracle snapshot cancel -n {namespace}"),
+            ));
+        }
         let repeat = format!("coracle snapshot restore FILE -n {namespace} --existing replace");
         // Inside JSON, a quote can be written so that the shell does not see it.
         let release = release_patch(object)?.to_string().replace('\'', "\\u0027");
         // Repeat the command in the cause, because a summary shows only the cause and not the
         // advice.
         let finding = Self::failing(format!(
-            "The restore of {} has not finished; if it was interrupted, run `{repeat}`.",
+            "The restore of {} has not finished; run `{repeat}`.",
             title(object)
         ))
         .run(format!("Repeat it with the backup of {saved_at}."), repeat)

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_api::storage::{RESTORE_PENDING, attribute, claim_of};
+use coracle_api::storage::{RESTORE_PENDING, attribute, claim_attribute, claim_of, is_staging};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{ObjectKey, Status};
 use coracle_base::OrderBy as _;
@@ -213,6 +213,9 @@ impl Inventory {
             if namespace.is_some() && claim.as_ref().map(|it| &*it.namespace) != namespace {
                 continue;
             }
+            if is_staging(object.attribute(attribute::CLAIM)) {
+                continue;
+            }
             let name = &*object.key().name;
             let claim = claim.and_then(|key| view.object(&key));
             let claim = claim.filter(|it| it.attribute(attribute::VOLUME) == name);
@@ -268,7 +271,7 @@ fn unbound_parts(view: &View, namespace: Option<&str>) -> Vec<Part> {
     for object in view.list(&PERSISTENT_VOLUME_CLAIMS, namespace) {
         let value = object.value(None);
         let claim = PersistentVolumeClaim(&value);
-        if unbound_claim_lacks_files(claim) {
+        if unbound_claim_lacks_files(claim) && !is_staging(&claim_attribute(object.key())) {
             let metadata = claim.metadata();
             parts.push(Part::Volume {
                 name: metadata.uid().to_owned(),

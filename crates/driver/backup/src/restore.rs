@@ -1,14 +1,16 @@
 //! Restores a cluster into a new data directory, or a claim or a namespace into a running cluster.
 //!
-//! The latter is an ordinary client, so admission and the audit log apply to its writes. The same
-//! code serves the route, a host and the CLI, each through its own [`Client`]. The CLI does not
-//! upload a backup, because that holds the keys of the cluster which saved it, and may be far larger
-//! than the namespace.
+//! A member completes the latter. The same client code serves the route, a host and the CLI, each
+//! through its own [`Client`]. The CLI does not upload a backup, because that holds the keys of the
+//! cluster which saved it, and may be far larger than the namespace.
 
 mod claim;
 pub(crate) mod cluster;
+mod images;
 mod namespace;
+mod session;
 mod undo;
+mod upload;
 
 use std::io::Read;
 use std::time::Duration;
@@ -16,19 +18,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::ObjectKey;
 use coracle_client::{JSON, encode};
+pub use coracle_engine::recovery::namespace::current_node;
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
-use coracle_routes::types::ImportedImage;
 use futures_util::future::BoxFuture;
 use http::Method;
 use serde_json::Value;
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::claim::{
-    Claim, Files, Import, Imported, SHORT_WAIT, Withdrawal, annotate, check_node, current_node,
-    new_move_id, stays, until_volume,
+    Claim, Files, Import, Imported, SHORT_WAIT, Withdrawal, annotate, check_node, new_move_id,
+    stays, until_volume,
 };
+pub use self::images::{ExportedImage, UploadedImage};
 pub use self::namespace::{NamespaceRestore, check_is_complete};
-pub use self::undo::{KeptUndos, MemberUndo, Undo, UndoStore};
+pub use self::session::Session;
+pub use self::undo::{KeptUndos, MemberUndo};
 
 const MERGE: &str = "application/merge-patch+json";
 
@@ -38,14 +42,6 @@ pub type IsOver<'a> = &'a mut (dyn FnMut(Option<&Value>) -> bool + Send);
 /// A user's access to the cluster.
 pub trait Client: Send + Sync {
     fn api(&self) -> coracle_client::Client;
-
-    /// Imports an image of `length` bytes.
-    fn import_image<'a>(
-        &'a self,
-        name: &'a str,
-        bytes: Box<dyn Read + Send>,
-        length: u64,
-    ) -> BoxFuture<'a, ClusterResult<ImportedImage>>;
 
     /// Follows an object of a built-in kind. Returns `false` if the timeout comes first.
     fn follow<'a>(
@@ -62,20 +58,8 @@ pub trait Client: Send + Sync {
 impl dyn Client + '_ {
     /// Sends a request with a JSON body unless that is null. `path` is not percent-encoded yet.
     async fn json(&self, method: Method, path: &str, body: &Value) -> ClusterResult<Value> {
-        self.json_with_query(method, path, "", body).await
-    }
-
-    /// Like [`Self::json`]. `query` is empty or begins with `?`.
-    async fn json_with_query(
-        &self,
-        method: Method,
-        path: &str,
-        query: &str,
-        body: &Value,
-    ) -> ClusterResult<Value> {
         let media = if method == Method::PATCH { MERGE } else { JSON };
-        let target = format!("{}{query}", encode(path));
-        self.api().json(method, &target, media, body).await
+        self.api().json(method, &encode(path), media, body).await
     }
 
     async fn get(&self, path: &str) -> ClusterResult<Value> {
@@ -94,13 +78,6 @@ impl dyn Client + '_ {
 /// Returns whether the server has refused a request with this status code.
 fn has_code(error: &Error, code: u16) -> bool {
     error.status().is_some_and(|status| status.code == code)
-}
-
-fn unless_absent<T>(result: ClusterResult<T>) -> ClusterResult<Option<T>> {
-    match result {
-        Err(error) if has_code(&error, 404) => Ok(None),
-        found => found.map(Some),
-    }
 }
 
 fn failed(message: impl Into<String>) -> Error {

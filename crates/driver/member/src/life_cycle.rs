@@ -254,10 +254,17 @@ impl MemberSet {
         Ok(())
     }
 
-    /// Lets a member save scheduled backups. One may be due at once, so call this after the nodes
-    /// have started, or it would lack their claims.
+    /// Lets a member save scheduled backups, and complete restores. A backup or an undo may be due
+    /// at once, so call this after the nodes have started, or it would lack their claims.
     pub(crate) fn start_backups(&self, id: MemberId) {
         let mut running = self.running.write();
+        if let Some(member) = running.get_mut(&id)
+            && !member.server.replica.is_worker
+        {
+            let server = Arc::clone(&member.server);
+            let restores = coracle_server::http::run_restores(server, member.reconciler());
+            member.spawn("the restores", restores);
+        }
         // Neither a worker nor a cluster in memory has the key of scheduled backups.
         if let Some(member) = running.get_mut(&id)
             && let saver = member.server.saver()

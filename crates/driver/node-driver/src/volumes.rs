@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUMES;
-use coracle_api::storage::kept::KeptReason;
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{ObjectKey, Status};
 use coracle_disk::directories::{create_private_dir, remove_dir};
@@ -520,8 +519,8 @@ impl Directories {
                     .await?;
             }
             DirectoryCall::Release { directory, files } => {
-                self.release(directory, stamped(*files, KeptReason::Deleted))
-                    .await?;
+                let reason = files.reason;
+                self.release(directory, stamped(*files, reason)).await?;
             }
         }
         Ok(Found::default())

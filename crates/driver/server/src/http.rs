@@ -61,6 +61,7 @@ pub mod upload;
 mod watch;
 pub mod websocket;
 
+pub use restore::controller::run as run_restores;
 pub use server::{Access, HttpServer};
 pub use surveys::Surveys;
 

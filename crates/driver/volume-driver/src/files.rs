@@ -70,6 +70,8 @@ struct Label {
     listed: HistoryPoint,
     #[serde(default)]
     spec: KeptSpec,
+    #[serde(default)]
+    reason: KeptReason,
     /// The nodes of the voting copies.
     #[serde(default)]
     voters: Vec<String>,
@@ -96,7 +98,7 @@ impl Label {
             volume: self.volume,
             claim: self.claim,
             spec: self.spec,
-            reason: KeptReason::Deleted,
+            reason: self.reason,
             was_moved: false,
             since: now.rfc3339_micro(),
             copy: Some(KeptCopy {
@@ -219,6 +221,7 @@ impl CopyFiles {
             claim: volume.claim.clone(),
             listed: listed.unwrap_or(&call.at).clone(),
             spec: spec.cloned().unwrap_or_default(),
+            reason: volume.reason,
             voters: voters.iter().map(|copy| copy.node.clone()).collect(),
             incarnation,
         };

@@ -15,6 +15,7 @@ pub(crate) mod one_address;
 mod one_instance;
 mod owners_exist;
 mod replica_limits;
+mod restores;
 mod revisions_rise;
 mod rollout_limits;
 mod serving;
@@ -57,6 +58,7 @@ pub(crate) struct Invariants {
     replica_limits: replica_limits::ReplicaLimits,
     evictions: evictions::Evictions,
     one_instance: one_instance::OneInstance,
+    restores: restores::Restores,
     serving: serving::Serving,
     pub(crate) ledger: credentials::Ledger,
     pub(crate) rollout_limits: rollout_limits::RolloutLimits,
@@ -77,6 +79,7 @@ impl Invariants {
         one_instance::changed(changes)?;
         self.evictions.changed(view, changes)?;
         stand_ins::changed(view, changes)?;
+        self.restores.changed(view)?;
         self.ledger.changed(view, changes)?;
         self.rollout_limits
             .changed(now, view, &self.serving, changes)?;

@@ -84,11 +84,13 @@ pub enum Mutation {
     BarrierOutlivesRequest,
     /// A guest still shares a barrier after a host call that has told it something.
     BarrierOutlivesHostCall,
+    /// A restore does not record what it replaces, as if its journal were in a lost client's memory.
+    RestoreUnrecorded,
 }
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::SkippedFsync,
         Self::AckBeforeFsync,
         Self::AnswerBeforeCommit,
@@ -125,6 +127,7 @@ impl Mutation {
         Self::KeysForLeavingMember,
         Self::BarrierOutlivesRequest,
         Self::BarrierOutlivesHostCall,
+        Self::RestoreUnrecorded,
     ];
 
     /// Whether only a run with volumes and images can reveal this mutation.
@@ -150,7 +153,10 @@ impl Mutation {
 
     /// Whether only the drill for replicated claims can reveal this mutation.
     pub(crate) fn needs_claims(self) -> bool {
-        matches!(self, Self::NoFirstWriter | Self::VolumesStopFirst)
+        matches!(
+            self,
+            Self::NoFirstWriter | Self::VolumesStopFirst | Self::RestoreUnrecorded
+        )
     }
 
     /// Whether only a disaster drill can reveal this mutation.

@@ -132,6 +132,10 @@ pub enum Class {
     Revivals,
     /// Replicated claims that were filled from an archive.
     RestoredClaims,
+    /// Restores of a namespace that have succeeded.
+    RestoredNamespaces,
+    /// Restores of a namespace that were rolled back.
+    RolledBackRestores,
     /// Copies of replicated volumes that nodes deleted.
     DeletedCopies,
     /// Acknowledged writes with a certificate or a token.
@@ -163,7 +167,7 @@ pub enum Class {
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 77] = [
+const NAMES: [(Class, &str); 79] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -227,6 +231,8 @@ const NAMES: [(Class, &str); 77] = [
     (Class::ClaimOutages, "claims created in an outage"),
     (Class::Revivals, "claims revived"),
     (Class::RestoredClaims, "claims restored"),
+    (Class::RestoredNamespaces, "namespaces restored"),
+    (Class::RolledBackRestores, "restores rolled back"),
     (Class::DeletedCopies, "copies deleted"),
     (Class::CredentialWrites, "writes with credentials"),
     (Class::OvertakenWrites, "writes overtaken by a revocation"),

@@ -13,6 +13,7 @@ mod keyring;
 mod machine;
 mod member;
 mod mutant;
+mod namespace_restores;
 mod node;
 mod replication;
 mod request;
@@ -49,6 +50,7 @@ use crate::{Mutation, Totals};
 pub(crate) use admin::{Delivery, HOST_NAME};
 pub(crate) use member::Member;
 pub(crate) use node::SimulatedNode;
+pub(crate) use replication::Replacement;
 pub(crate) use request::{Flow, Origin};
 pub use restore::Backup;
 pub(crate) use task::Process;
@@ -789,6 +791,7 @@ impl World {
         }
         self.seen = view;
         self.storage_changed(&changes);
+        self.follow_restore();
         let checked = self
             .invariants
             .changed(self.now, before, &self.seen, &changes);

@@ -2,16 +2,14 @@
 
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use coracle::cli::backup::Backup;
-use coracle::cli::restore::{
-    CancellationToken, NamespaceRestore, Undo, UndoStore, check_is_complete,
-};
+use coracle::cli::restore::{CancellationToken, NamespaceRestore, Session, check_is_complete};
 use coracle::cli::shell_word;
-use coracle::{BackupKey, ClusterResult, Error, ErrorKind, Reason, RestoredNamespace};
-use coracle_routes::types::SnapshotRequest;
+use coracle::{BackupKey, Reason, RestoredNamespace};
+use coracle_routes::table::GetUndo;
+use coracle_routes::types::UndoParameters;
 use coracle_why::pluralize;
-use futures_util::future::BoxFuture;
 
 use crate::args::{ClusterSelector, Existing};
 use crate::connection::Connection;
@@ -32,7 +30,7 @@ pub(super) async fn restore(
         Some(Existing::Replace) => coracle::Existing::Replace,
     };
     let backup = Backup::open(file, key)?;
-    let restore = match NamespaceRestore::prepare(connection, backup, name, choice).await {
+    let mut restore = match NamespaceRestore::prepare(connection, backup, name, choice).await {
         Err(error) if error.status().is_some_and(|it| it.is(Reason::Conflict)) => bail!(
             "{error}\nPass `--existing keep` to restore only what is missing, or `--existing replace`."
         ),
@@ -48,26 +46,44 @@ pub(super) async fn restore(
         }
     }
 
-    let undos = CurrentDirectory {
-        connection,
-        selector,
-        namespace: name,
-        is_repeated: restore.is_repeated(),
-    };
     outlive_terminal();
     let canceled = CancellationToken::new();
     let interrupted_twice = async {
         interrupted().await;
-        note("Canceling the restore. Another Ctrl-C would leave it unfinished.");
+        note("Canceling the restore.");
         canceled.cancel();
         interrupted().await;
     };
     let report = tokio::select! {
-        report = restore.run(&undos, &canceled) => report?,
-        () = interrupted_twice => bail!("the restore is unfinished; see `coracle status`"),
+        report = restore.run(&canceled) => report?,
+        () = interrupted_twice => bail!("the cluster goes on without this command; see `coracle status`"),
     };
-    print_remarks(&report, name, selector);
-    check_is_complete(name, &report)?;
+    let finishing = async {
+        if let Some(undo) = &report.undo {
+            match fetch_undo(connection, name, undo).await {
+                Ok(()) if restore.is_repeated() => {
+                    print_line(&format!(
+                        "Saved what the unfinished restore had left as {undo}."
+                    ));
+                }
+                Ok(()) => print_line(&format!(
+                    "Saved the earlier state. To undo the changes: \
+                     coracle snapshot restore {undo} -n {name} --existing replace{}",
+                    options_of(selector)
+                )),
+                Err(error) => note(&format!(
+                    "warning: only the member has the earlier state, as replaced-namespaces/{undo} in its data directory: {error:#}"
+                )),
+            }
+        }
+        print_remarks(&report, name, selector);
+        check_is_complete(name, &report)?;
+        anyhow::Ok(restore.until_serving().await?)
+    };
+    tokio::select! {
+        finished = finishing => finished?,
+        () = interrupted() => bail!("the namespace {name} is restored, but may not answer yet"),
+    }
     print_line(&format!(
         "The namespace {name} is restored from the backup of {}: {}, {}, {} and {}.",
         coracle_why::time::rfc3339(report.saved_at),
@@ -79,6 +95,17 @@ pub(super) async fn restore(
     Ok(())
 }
 
+pub(super) async fn cancel(connection: &Connection, namespace: &str) -> Result<()> {
+    let running = Session::running(connection, namespace).await?;
+    let (restore, _) =
+        running.with_context(|| format!("no restore runs in the namespace {namespace}"))?;
+    restore.cancel().await?;
+    print_line(&format!(
+        "The restore is canceled, and the namespace {namespace} is as it was."
+    ));
+    Ok(())
+}
+
 fn print_remarks(report: &RestoredNamespace, namespace: &str, selector: &ClusterSelector) {
     for warning in &report.warnings {
         note(&format!("warning: {warning}"));
@@ -86,6 +113,12 @@ fn print_remarks(report: &RestoredNamespace, namespace: &str, selector: &Cluster
     for finished in &report.finished {
         print_line(&format!(
             "Skipped {finished}, which had finished and would run again."
+        ));
+    }
+    if !report.newer.is_empty() {
+        let newer = report.newer.join("\n  ");
+        print_line(&format!(
+            "These are newer than the backup, and stay:\n  {newer}"
         ));
     }
     for data in &report.left_out {
@@ -106,50 +139,24 @@ fn print_remarks(report: &RestoredNamespace, namespace: &str, selector: &Cluster
     }
 }
 
-/// Saves what a restore replaces in the current directory, and prints how to restore it.
-///
-/// The nodes keep the replaced files of claims too, but a full disk or a short retention may have
-/// cost those by the time of the undo.
-struct CurrentDirectory<'a> {
-    connection: &'a Connection,
-    selector: &'a ClusterSelector,
-    namespace: &'a str,
-    is_repeated: bool,
-}
-
-impl UndoStore for CurrentDirectory<'_> {
-    fn save<'a>(
-        &'a self,
-        file: &'a str,
-        request: SnapshotRequest,
-    ) -> BoxFuture<'a, ClusterResult<Undo>> {
-        let saving = async move {
-            let destination = Destination::new_file(Path::new(file))?;
-            let key = BackupKey::Known(Vec::from_iter(super::fetch_key(self.connection).await?));
-            let summary =
-                super::download(self.connection, &request, key.clone(), destination).await?;
-            if self.is_repeated {
-                print_line(&format!(
-                    "Saved what the unfinished restore has left as {file}."
-                ));
-            } else {
-                print_line(&format!(
-                    "Saved the present state. To undo the changes: \
-                 coracle snapshot restore {file} -n {} --existing replace{}",
-                    self.namespace,
-                    options_of(self.selector)
-                ));
-            }
-            anyhow::Ok(Undo {
-                backup: Backup::open(Path::new(file), &key)?,
-                missing: summary.missing,
-            })
-        };
-        Box::pin(async move {
-            let saved = saving.await;
-            saved.map_err(|error| Error::new(ErrorKind::Failed, format!("{error:#}")))
-        })
-    }
+/// Copies the member's backup of what a restore has replaced into the current directory, where it
+/// does not expire.
+async fn fetch_undo(connection: &Connection, namespace: &str, name: &str) -> Result<()> {
+    let wanted = UndoParameters {
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+    };
+    let file = Path::new(name).file_name().context("it has no name")?;
+    let destination = Destination::new_file(Path::new(file))?;
+    let room = super::room_at(connection, destination).await?;
+    let mut output = destination.begin_binary()?;
+    let download = connection.download(GetUndo, &wanted, &(), |chunk| {
+        room.check(chunk.len())
+            .with_context(|| destination.failure())?;
+        output.append(chunk)
+    });
+    download.await?;
+    output.finish()
 }
 
 /// Returns the options with which a suggested command reaches the same cluster, each after a space.

@@ -35,7 +35,7 @@ const SETTINGS: [(&str, &str); 18] = [
 ];
 
 /// The annotations in which Coracle keeps its own state. An exported object has them too.
-const STATE: [&str; 22] = [
+const STATE: [&str; 23] = [
     super::CONFLICT,
     super::UNFINISHED_RESTORE,
     super::restore::HELD_SPEC,
@@ -54,6 +54,7 @@ const STATE: [&str; 22] = [
     storage::MOVE_FAILED,
     storage::MOVED_FROM,
     storage::PLACEMENT,
+    storage::REPLACED,
     storage::RESTORE_PENDING,
     // Other crates define these.
     "coracle.dev/database-origin",

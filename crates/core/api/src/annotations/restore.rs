@@ -8,6 +8,10 @@ use super::UNFINISHED_RESTORE;
 /// `spec`, which starts the workload again.
 pub const HELD_SPEC: &str = "coracle.dev/held-spec";
 
+/// The value of [`UNFINISHED_RESTORE`] while the cluster works on the restore. If a restore is left
+/// unfinished, the value is the time of its backup.
+pub const RUNNING: &str = "running";
+
 /// Returns the merge patch that undoes what a restore has done to stop an object, and removes its
 /// mark. Returns `None` if the object has no mark.
 pub fn release_patch(object: &Value) -> Option<Value> {

@@ -40,6 +40,12 @@ impl KeptFiles {
         Timestamp::parse(&self.since).unwrap_or(Timestamp::EPOCH)
     }
 
+    /// Whether nobody would restore these files: they were a pod's scratch space, or a restore has
+    /// staged them in vain.
+    pub fn is_temporary(&self) -> bool {
+        self.spec.is_ephemeral || super::is_staging(&self.claim)
+    }
+
     /// Returns the namespace of the claim, which is empty if the volume had none.
     pub fn namespace(&self) -> &str {
         self.claim.split('/').next().unwrap_or_default()

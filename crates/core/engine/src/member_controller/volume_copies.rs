@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUMES};
-use coracle_api::storage::kept::KeptSpec;
+use coracle_api::storage::kept::{KeptReason, KeptSpec};
 use coracle_api::storage::{self, attribute};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Revision, Uid, UserInfo};
@@ -68,6 +68,8 @@ pub struct PlacedVolume {
     pub claim: String,
     /// What it takes to create the claim again; `None` while there is no claim.
     pub spec: Option<KeptSpec>,
+    /// Why the claim would no longer have these files, if the volume were deleted now.
+    pub reason: KeptReason,
     /// The full members that run the placement's nodes, by the node's name.
     pub members: BTreeMap<String, MemberId>,
     /// This node's report, as it is currently stored in the PersistentVolume.
@@ -136,11 +138,13 @@ impl VolumeCopies {
         let claim = storage::claim_of(object)
             .and_then(|claim| view.object(&claim))
             .filter(|claim| claim.attribute(attribute::VOLUME) == &*object.key().name);
+        let files = kept_files_of(object, claim.map(AsRef::as_ref));
         Some(PlacedVolume {
             placement,
             capacity: u64::try_from(capacity).unwrap_or(0),
-            claim: object.attribute(attribute::CLAIM).to_owned(),
-            spec: claim.map(|claim| kept_files_of(object, Some(claim)).spec),
+            claim: files.claim,
+            spec: claim.map(|_| files.spec),
+            reason: files.reason,
             members,
             report: reports.remove(&self.node),
         })

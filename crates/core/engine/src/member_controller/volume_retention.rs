@@ -14,8 +14,10 @@ use std::time::Duration;
 use coracle_api::cluster::settings::{ClusterSettings, SETTINGS};
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, RESOURCE_QUOTAS};
-use coracle_api::storage::kept::{KeptFiles, KeptSpec};
-use coracle_api::storage::{FEATURE_REPLICATED_VOLUMES, MOVE_FAILED, MOVED_FROM, attribute};
+use coracle_api::storage::kept::{KeptFiles, KeptReason, KeptSpec};
+use coracle_api::storage::{
+    FEATURE_REPLICATED_VOLUMES, MOVE_FAILED, MOVED_FROM, REPLACED, attribute,
+};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::workload::pod::is_declared;
 use coracle_api::{Object, ObjectKey, Quantity, Request, Uid};
@@ -38,13 +40,16 @@ const POLL: Duration = Duration::from_mins(1);
 /// Describes a volume's files for the node that is about to keep them, which adds an ID and a time.
 pub fn kept_files_of(volume: &Object, claim: Option<&Object>) -> KeptFiles {
     let claim = claim.map(|claim| claim.value(None));
+    let value = volume.value(None);
+    let value = PersistentVolume(&value);
     KeptFiles {
+        reason: match value.metadata().annotations().get(REPLACED) {
+            Some(_) => KeptReason::Replaced,
+            None => KeptReason::Deleted,
+        },
         volume: volume.key().name.to_string(),
         claim: volume.attribute(attribute::CLAIM).to_owned(),
-        spec: KeptSpec::of(
-            PersistentVolume(&volume.value(None)),
-            claim.as_ref().map(PersistentVolumeClaim),
-        ),
+        spec: KeptSpec::of(value, claim.as_ref().map(PersistentVolumeClaim)),
         ..KeptFiles::default()
     }
 }
@@ -184,7 +189,7 @@ pub struct StoredFiles {
 impl StoredFiles {
     /// Whether nobody could or would restore these files.
     fn is_leftover(&self) -> bool {
-        !self.is_complete || self.files.spec.is_ephemeral
+        !self.is_complete || self.files.is_temporary()
     }
 }
 

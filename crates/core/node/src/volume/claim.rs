@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use coracle_api::annotations::restore;
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, Volume};
 use coracle_api::{ObjectKey, storage};
@@ -82,7 +83,16 @@ pub(super) fn source(
     if !host_paths && volume.local_node().is_none() && volume.replicated_handle().is_none() {
         return Err(VolumeError::VirtualTime);
     }
-    if let Some(state) = volume.unavailable_reason() {
+    // The claim is about to get another volume, and the pod would go on writing to this one.
+    let claim = key_of(pod, item).and_then(|key| objects.value(&key));
+    let is_restored = claim.is_some_and(|claim| {
+        PersistentVolumeClaim(&claim)
+            .metadata()
+            .unfinished_restore()
+            == Some(restore::RUNNING)
+    });
+    let restored = is_restored.then(|| "is being restored from a backup".to_owned());
+    if let Some(state) = restored.or_else(|| volume.unavailable_reason()) {
         return Err(VolumeError::Unavailable { state });
     }
     if volume.status().reason() == storage::DIRECTORY_FAILED

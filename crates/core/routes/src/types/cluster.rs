@@ -197,6 +197,10 @@ pub struct RestoredNamespace {
     pub claims: usize,
     /// What existed and may have differed, and so was kept or replaced.
     pub conflicts: Vec<String>,
+    /// The objects and buckets that the backup does not have, and that stay. Only a restore that
+    /// replaces lists them.
+    #[serde(default)]
+    pub newer: Vec<String>,
     /// The pods that had finished, and were skipped so that they do not run again.
     pub finished: Vec<String>,
     /// The data that the workloads keep outside Coracle, and that no backup has.
@@ -221,6 +225,7 @@ impl RestoredNamespace {
             keys: 0,
             claims: 0,
             conflicts: Vec::new(),
+            newer: Vec::new(),
             finished: Vec::new(),
             left_out: Vec::new(),
             missing: Vec::new(),

@@ -1,4 +1,4 @@
-//! Reads one namespace from a backup, for a client that restores it through the API.
+//! Reads one namespace from a backup, for the client of its restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -7,18 +7,18 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use coracle_api::cluster::images::{ClusterImage, IMAGES, namespace_of_image};
-use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS};
+use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
-use coracle_api::{Object, ObjectKey, Registry};
 use coracle_engine::recovery::instant::holders_of;
+use coracle_engine::recovery::namespace::items::{ClaimItem, Item, objects_of, rows_of};
 use coracle_engine::recovery::namespace::objects::find_images;
-use coracle_engine::recovery::namespace::{Contents, SavedClaim, SavedImage, SavedObject, hold};
-use coracle_key_value::StoredValue;
+use coracle_engine::recovery::namespace::{Contents, SavedImage};
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_node_driver::volumes::archive;
 use coracle_runtime::canonical_image_name;
 use coracle_store::View;
 use parking_lot::Mutex;
+use serde_json::Value;
 
 use super::{Backup, Loaded};
 use crate::gather::{unbound_claim_lacks_files, volume_lacks_files};
@@ -29,29 +29,14 @@ use crate::parts::{AWAITS_RESTORE, Part, PartError, Parts, unusable};
 #[derive(Debug)]
 pub(crate) struct SavedNamespace {
     pub(crate) saved_at: SystemTime,
-    pub(crate) namespace: SavedObject,
-    /// All objects that the API serves, except for claims.
-    pub(crate) objects: Vec<SavedObject>,
-    pub(crate) claims: Vec<SavedClaim>,
-    pub(crate) values: Vec<StoredValue>,
-    /// The imported images that belong to the namespace, or that one of its objects names.
-    pub(crate) images: Vec<SavedImage>,
+    /// Its images are the imported ones that belong to it, or that one of its objects names.
+    pub(crate) items: Vec<Item>,
     /// See [`crate::BackupSummary::left_out`].
     pub(crate) left_out: Vec<String>,
 }
 
 fn not_saved() -> Contents {
     Contents::Missing("the backup has only the cluster's state".into())
-}
-
-/// Returns `None` for an object that the API does not serve.
-fn saved_object(registry: &Registry, object: &Object) -> Option<SavedObject> {
-    let resource = registry.by_group_resource(&object.key().resource)?;
-    Some(SavedObject {
-        // Another restore may have stopped it when the backup was saved.
-        value: hold::released(&object.value(Some(&resource.gvk))),
-        resource: resource.clone(),
-    })
 }
 
 impl SavedNamespace {
@@ -69,23 +54,10 @@ impl SavedNamespace {
             ..
         } = backup.load()?;
         let view = store.view();
-        let registry = view.registry();
-        let namespace = view.object(&ObjectKey::new(NAMESPACES, "", name));
-        let Some(namespace) = namespace.and_then(|it| saved_object(&registry, it)) else {
+        let objects = objects_of(&view, name);
+        if objects.is_empty() {
             let message = format!("{} has no namespace {name}", file.display());
             return Err(Error::new(ErrorKind::NotFound, message));
-        };
-
-        let mut objects = Vec::new();
-        let mut claims = Vec::new();
-        for resource in view.resources() {
-            let stored = view.list(&resource, Some(name));
-            let saved = stored.filter_map(|object| saved_object(&registry, object));
-            if resource == PERSISTENT_VOLUME_CLAIMS {
-                claims.extend(saved);
-            } else {
-                objects.extend(saved);
-            }
         }
         let mut named = BTreeSet::new();
         for object in &objects {
@@ -97,19 +69,19 @@ impl SavedNamespace {
         };
         let index = PartIndex::read(&view, &mut *parts, name, &needs_image);
         let index = index.map_err(|source| unusable(file, source))?;
-        let claims = claims
-            .into_iter()
-            .map(|it| index.claim(&view, it))
-            .collect();
-        let values = coracle_key_value::stored_values(&view, name)
-            .map_err(|source| unusable(file, source))?;
+        let mut items = Vec::new();
+        for object in objects {
+            items.push(if object.resource == PERSISTENT_VOLUME_CLAIMS {
+                Item::Claim(index.claim(&view, object.value))
+            } else {
+                Item::Object(object)
+            });
+        }
+        items.extend(rows_of(&view, name).into_iter().map(Item::Rows));
+        items.extend(index.images.into_values().map(Item::Image));
         Ok(Self {
             saved_at: summary.saved_at,
-            namespace,
-            objects,
-            claims,
-            values,
-            images: index.images.into_values().collect(),
+            items,
             left_out: left_out(&view, Some(name)),
         })
     }
@@ -139,7 +111,7 @@ impl PartIndex {
                 let image = SavedImage {
                     name: listed.version.name,
                     digest: listed.version.digest,
-                    length: 0,
+                    present: None,
                     contents: not_saved(),
                 };
                 index.images.insert(canonical, image);
@@ -163,12 +135,12 @@ impl PartIndex {
                 Part::Image { name, checksum, .. } => {
                     let canonical = canonical_image_name(&name).map_err(io::Error::other)?;
                     if needs_image(&canonical) {
-                        let (contents, length) = conclude(|it| io::copy(it, &mut io::sink()))?;
+                        let (contents, _) = conclude(|it| io::copy(it, &mut io::sink()))?;
                         let listed = index.images.remove(&canonical);
                         let image = SavedImage {
                             name,
                             digest: listed.map_or(checksum, |image| image.digest),
-                            length,
+                            present: None,
                             contents,
                         };
                         index.images.insert(canonical, image);
@@ -182,8 +154,8 @@ impl PartIndex {
         Ok(index)
     }
 
-    fn claim(&self, view: &View, object: SavedObject) -> SavedClaim {
-        let claim = PersistentVolumeClaim(&object.value);
+    fn claim(&self, view: &View, value: Value) -> ClaimItem {
+        let claim = PersistentVolumeClaim(&value);
         let volume = claim.volume_key().and_then(|key| view.object(&key));
         // Anyone can name another namespace's volume in a claim, and must not get its files.
         let volume = volume
@@ -199,8 +171,8 @@ impl PartIndex {
             let part = part.map(|(contents, _)| contents.clone());
             part.or_else(|| holders_of(&volume).map(|_| not_saved()))
         };
-        SavedClaim {
-            object,
+        ClaimItem {
+            value,
             volume,
             files,
             bytes,

@@ -1,10 +1,11 @@
 //! Asks a node to move, convert or fill a claim, and waits for the outcome.
 //!
 //! The request is an annotation of the claim's volume. The node that it names does the work, and
-//! goes on if the client leaves.
+//! goes on if the client leaves. The files of a replicated claim are replaced by a stored restore
+//! instead, so that they never depend on one node.
 
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use coracle_api::ObjectKey;
@@ -12,29 +13,29 @@ use coracle_api::annotations::compose::{IMPORTED_FROM, VOLUME_NAME};
 use coracle_api::json::set;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_api::storage::{
-    DATABASE, DIRECTORY, FEATURE_REPLICATED_VOLUMES, LAST_MOVE, MOVE, MOVE_FAILED, Move,
-    RESTORE_PENDING, SELECTED_NODE,
+    DATABASE, DIRECTORY, LAST_MOVE, MOVE, MOVE_FAILED, Move, RESTORE_PENDING, SELECTED_NODE,
 };
 use coracle_api::typed::{Node, ObjectList, PersistentVolume, PersistentVolumeClaim};
 use coracle_api::well_known::BETA_STORAGE_CLASS_ANNOTATION;
 use coracle_engine::member_controller::{is_switching, put_back};
+use coracle_engine::recovery::namespace::record::{Phase, Subject};
+use coracle_engine::recovery::namespace::requests::RestoreAction;
+use coracle_engine::recovery::namespace::{current_node, is_real, why_unfit};
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
-use coracle_routes::table::{UPLOAD_PIECE_BYTES_MAX, UploadVolume};
-use coracle_routes::types::UploadParameters;
-use coracle_volume::ReplicatedVolume;
 use futures_util::future::BoxFuture;
 use http::Method;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
-use super::{Client, because, failed, has_code, read_chunk};
+use super::session::{Session, cause_of};
+use super::upload::upload_archive;
+use super::{Client, because, failed, has_code};
 
 /// How long to wait for a new claim's volume, and for the old node to remove its directory.
 pub const SHORT_WAIT: Duration = Duration::from_secs(30);
 /// How often a request is tried while nodes keep changing the volume.
 const ATTEMPTS_MAX: usize = 20;
-/// How often an upload reports its progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a wait for a node checks whether that is still ready.
+const NODE_POLL: Duration = Duration::from_secs(5);
 
 /// A claim of the cluster, which need not exist.
 #[derive(Clone, Copy)]
@@ -221,7 +222,7 @@ impl<'a> Claim<'a> {
 
     /// Waits while a ready node puts the claim's files back after a failed restore, and returns the
     /// volume.
-    pub(super) async fn until_put_back(self) -> ClusterResult<Value> {
+    async fn until_put_back(self) -> ClusterResult<Value> {
         let putting_back = |volume: &Value| {
             let typed = PersistentVolume(volume);
             // Any other request clears the failure.
@@ -239,7 +240,7 @@ impl<'a> Claim<'a> {
                 return Ok(volume);
             }
             let is_over = |volume: &Value| putting_back(volume).is_none();
-            until_volume(self.client, &volume, PROGRESS_INTERVAL, &is_over).await?;
+            until_volume(self.client, &volume, NODE_POLL, &is_over).await?;
         }
     }
 
@@ -264,7 +265,7 @@ impl<'a> Claim<'a> {
                 let has_begun = is_switching(PersistentVolume(&volume));
                 if has_begun && is_ready(self.client, &request.to).await? {
                     let has_ended = |volume: &Value| pending(volume).is_none();
-                    until_volume(self.client, &volume, PROGRESS_INTERVAL, &has_ended).await?;
+                    until_volume(self.client, &volume, NODE_POLL, &has_ended).await?;
                     continue;
                 }
                 match annotate(
@@ -328,8 +329,22 @@ impl<'a> Claim<'a> {
             let id = match import.files {
                 Files::Kept { id } => id,
                 // Upload the archive first, so that a failed upload leaves the claim untouched.
-                Files::Archive { path, reader } => upload(self.client, &to, &path, reader).await?,
+                Files::Archive { path, reader } => {
+                    let id = new_move_id();
+                    upload_archive(self.client, &to, &id, &path, reader).await?;
+                    id
+                }
             };
+            let typed = PersistentVolume(&before);
+            if typed.replicated_handle().is_some()
+                && !typed.awaits_restore()
+                && self.replace_volume(&to, &id, import.force).await?
+            {
+                return Ok(Imported {
+                    node: None,
+                    has_replaced: true,
+                });
+            }
             if !was_bound {
                 let recreated = present.is_none().then_some(&import.saved);
                 self.bind(recreated, &to).await?;
@@ -350,6 +365,34 @@ impl<'a> Claim<'a> {
                 has_replaced: was_bound && !PersistentVolume(&before).awaits_restore(),
             })
         })
+    }
+
+    /// Has the cluster give the claim a new volume with these files. Returns `false` while some
+    /// members have an earlier version.
+    async fn replace_volume(self, node: &str, source: &str, force: bool) -> ClusterResult<bool> {
+        let Self {
+            namespace, name, ..
+        } = self;
+        let session = Session::new(self.client, namespace);
+        let subject = Subject::Claim {
+            name: name.to_owned(),
+            node: node.to_owned(),
+            source: source.to_owned(),
+            force,
+        };
+        match session.ask(RestoreAction::Begin(subject)).await {
+            Err(error) if has_code(&error, 404) || has_code(&error, 501) => return Ok(false),
+            begun => begun?,
+        }
+        let advice = format!("To cancel: coracle volume cancel {name} -n {namespace}");
+        self.client.progress(&advice);
+        match session.until(Phase::Ended).await?.restore.failure {
+            None => session.until_replaced_files_are_kept().await.map(|()| true),
+            Some(failure) => Err(failed(format!(
+                "the claim {name} stays as it is with its files: {}",
+                cause_of(&failure)
+            ))),
+        }
     }
 
     /// Returns the cluster's only node that can store files.
@@ -392,7 +435,7 @@ impl<'a> Claim<'a> {
 
     /// Removes the annotation from the claim, so that a copy of its manifest does not wait for a
     /// restore.
-    pub(super) async fn clear_restore_pending(self) -> ClusterResult<()> {
+    async fn clear_restore_pending(self) -> ClusterResult<()> {
         let patch = json!({"metadata": {"annotations": {RESTORE_PENDING: null}}});
         self.client.patch(&self.path(), &patch).await
     }
@@ -447,39 +490,6 @@ fn copy_claim(saved: PersistentVolumeClaim<'_>, object: &mut Value) {
     object["spec"]["storageClassName"] = saved.spec().storage_class_name().into();
 }
 
-/// Sends an archive to a node, and returns the ID of the upload.
-pub(super) async fn upload(
-    client: &dyn Client,
-    node: &str,
-    path: &Path,
-    mut archive: Box<dyn Read + Send>,
-) -> ClusterResult<String> {
-    let id = new_move_id();
-    let mut offset = 0;
-    let mut reported = Instant::now();
-    loop {
-        let read = read_chunk(archive, UPLOAD_PIECE_BYTES_MAX as u64).await;
-        let unusable = |error| failed(format!("{} cannot be used", path.display())).because(error);
-        let (chunk, rest) = read.map_err(unusable)?;
-        if chunk.is_empty() {
-            return Ok(id);
-        }
-        archive = rest;
-        let parameters = UploadParameters {
-            node: node.to_owned(),
-            upload: id.clone(),
-            offset: Some(offset),
-        };
-        let sent = client.api().call(UploadVolume, &parameters, &chunk).await;
-        sent.map_err(|error| because(error, format!("cannot upload the files to node {node}")))?;
-        offset += chunk.len() as u64;
-        if reported.elapsed() >= PROGRESS_INTERVAL {
-            client.progress(&format!("Sent {} MiB to node {node}.", offset >> 20));
-            reported = Instant::now();
-        }
-    }
-}
-
 /// Waits until a volume meets a condition. Returns `false` on timeout, or if it is deleted.
 pub fn until_volume<'a>(
     client: &'a dyn Client,
@@ -515,22 +525,7 @@ pub fn check_node<'a>(
             )));
         }
         let node = client.get(&format!("/api/v1/nodes/{to}")).await?;
-        let node = Node(&node);
-        let mut features = node.status().declared_features();
-        let can_hold = volume.replicated_handle().is_none()
-            || features.any(|feature| feature == FEATURE_REPLICATED_VOLUMES);
-        let problem = if !node.is_ready() {
-            "is not ready"
-        } else if !is_real(node) {
-            "is a fake node, or its Coracle is too old"
-        } else if node.spec().unschedulable() {
-            "is cordoned, so the claim's pods could not start there"
-        } else if !can_hold {
-            "cannot hold a copy of a replicated volume; choose a full member with --to"
-        } else {
-            return Ok(());
-        };
-        Err(failed(format!("node {to} {problem}")))
+        why_unfit(Node(&node), volume).map_or(Ok(()), |it| Err(failed(format!("node {to} {it}"))))
     })
 }
 
@@ -546,15 +541,6 @@ pub fn annotate<'a>(
         let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
         client.patch(&volume_path(metadata.name()), &patch).await
     })
-}
-
-/// Returns the node of a local volume, or a node with a copy of a replicated one.
-pub fn current_node(volume: &Value) -> Option<String> {
-    let volume = PersistentVolume(volume);
-    let Some(ReplicatedVolume { placement, .. }) = ReplicatedVolume::of(volume) else {
-        return volume.local_node().map(str::to_owned);
-    };
-    placement.holders().first().map(|copy| copy.node.clone())
 }
 
 /// Says where a volume is after a request has failed. Its claim is the sentence's subject.
@@ -576,22 +562,17 @@ pub fn new_move_id() -> String {
     format!("{:x}p{}", now.as_nanos(), std::process::id())
 }
 
-pub(super) fn volume_path(name: &str) -> String {
+fn volume_path(name: &str) -> String {
     format!("/api/v1/persistentvolumes/{name}")
 }
 
-pub(super) fn is_bound(claim: &Value) -> bool {
+fn is_bound(claim: &Value) -> bool {
     PersistentVolumeClaim(claim).status().phase() == "Bound"
 }
 
-async fn is_ready(client: &dyn Client, node: &str) -> ClusterResult<bool> {
+pub(super) async fn is_ready(client: &dyn Client, node: &str) -> ClusterResult<bool> {
     let node = client.find(&format!("/api/v1/nodes/{node}")).await?;
     Ok(node.is_some_and(|node| Node(&node).is_ready()))
-}
-
-/// A fake node stores no files.
-fn is_real(node: Node<'_>) -> bool {
-    node.runtime_handlers().is_some()
 }
 
 fn annotation<'a>(volume: &'a Value, key: &str) -> Option<&'a str> {

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use coracle_credentials::tls::random_token;
 use coracle_disk::directories::create_private_dir;
 use coracle_disk::remove_durably;
+use coracle_engine::recovery::namespace::record::{Phase, Restore};
 use coracle_engine::recovery::namespace::undos::{self, StoredUndo};
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_peers::transfer::blocking;
@@ -16,6 +17,7 @@ use coracle_routes::types::SnapshotRequest;
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 
+use super::UploadedImage;
 use crate::gather::Saver;
 use crate::key::BackupKey;
 use crate::read::Backup;
@@ -26,29 +28,6 @@ const DIRECTORY: &str = "replaced-namespaces";
 const POLL: Duration = Duration::from_mins(1);
 /// How long the file of a save stays that a crash has ended.
 const LEFTOVER_TTL: Duration = Duration::from_hours(24);
-
-/// A place for the backup of what a restore replaces.
-pub trait UndoStore: Send + Sync {
-    /// Saves the backup that `request` describes as a file with this name.
-    fn save<'a>(
-        &'a self,
-        name: &'a str,
-        request: SnapshotRequest,
-    ) -> BoxFuture<'a, ClusterResult<Undo>>;
-}
-
-/// The backup of what a restore replaces.
-#[derive(Debug)]
-pub struct Undo {
-    pub backup: Backup,
-    /// What it lacks, each with the reason.
-    pub missing: Vec<String>,
-}
-
-pub(super) fn new_name(namespace: &str) -> String {
-    let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    format!("{namespace}.replaced-{}.backup", time.as_millis())
-}
 
 fn namespace_of(name: &str) -> Option<&str> {
     let (namespace, millis) = name.strip_suffix(".backup")?.split_once(".replaced-")?;
@@ -67,7 +46,7 @@ impl std::fmt::Debug for KeptUndos {
     }
 }
 
-/// The undos that a member keeps for its route and its host.
+/// The undos that a member keeps. The images that are uploaded for a restore lie beside them.
 #[derive(Debug)]
 pub struct MemberUndo {
     saver: Saver,
@@ -95,15 +74,27 @@ impl MemberUndo {
         })
     }
 
-    /// Opens the undo of a namespace that a report has named.
-    pub fn open(&self, namespace: &str, name: &str) -> ClusterResult<Backup> {
+    /// Returns the file of a namespace's undo that a report has named.
+    pub fn path(&self, namespace: &str, name: &str) -> ClusterResult<PathBuf> {
         let path = self.directory.join(name);
         if namespace_of(name) != Some(namespace) || !path.is_file() {
             let message =
                 format!("this member keeps no undo {name:?} of the namespace {namespace}");
             return Err(Error::new(ErrorKind::NotFound, message));
         }
-        Backup::open(&path, &self.key)
+        Ok(path)
+    }
+
+    pub fn open(&self, namespace: &str, name: &str) -> ClusterResult<Backup> {
+        Backup::open(&self.path(namespace, name)?, &self.key)
+    }
+
+    pub fn uploaded_image(self, id: String) -> UploadedImage {
+        UploadedImage {
+            saver: self.saver,
+            directory: self.directory,
+            id,
+        }
     }
 
     /// Removes a member's undos from its data directory as they expire.
@@ -118,14 +109,13 @@ impl MemberUndo {
             }
         })
     }
-}
 
-impl UndoStore for MemberUndo {
-    fn save<'a>(
+    /// Saves the backup that `request` describes, and returns what it lacks, each with the reason.
+    pub fn save<'a>(
         &'a self,
         name: &'a str,
         mut request: SnapshotRequest,
-    ) -> BoxFuture<'a, ClusterResult<Undo>> {
+    ) -> BoxFuture<'a, ClusterResult<Vec<String>>> {
         Box::pin(async move {
             if let BackupKey::Passphrase(passphrase) = &self.key {
                 request.passphrase = Some(passphrase.clone());
@@ -137,9 +127,8 @@ impl UndoStore for MemberUndo {
                 .map_err(failed)?;
             let path = self.directory.join(name);
             let missing = self.saver.save_to(&path, request).await?.missing;
-            let backup = Backup::open(&path, &self.key)?;
             remove_expired(&self.saver, self.directory.clone()).await;
-            Ok(Undo { backup, missing })
+            Ok(missing)
         })
     }
 }
@@ -150,9 +139,17 @@ async fn remove_expired(saver: &Saver, directory: PathBuf) {
     if saver.replica().read().await.is_err() {
         return;
     }
-    let retention = saver.replica().view().settings().volume_retention();
+    let view = saver.replica().view();
+    let retention = view.settings().volume_retention();
     let removed = blocking(move || {
-        let expired = undos::expired(list(&directory)?, retention, SystemTime::now().into());
+        let mut stored = list(&directory)?;
+        // The client of a restore fetches its undo at the end.
+        stored.retain(|undo| {
+            let restore = Restore::find(&view, &undo.namespace);
+            restore
+                .is_none_or(|it| it.phase == Phase::Ended || it.undo.as_ref() != Some(&undo.name))
+        });
+        let expired = undos::expired(stored, retention, SystemTime::now().into());
         let mut names = expired.iter();
         names.try_for_each(|name| remove_durably(&directory.join(name)))
     });

@@ -189,7 +189,7 @@ impl Volumes {
             let found = self.kept_on(node, &directories).await?;
             let complete = found
                 .into_iter()
-                .filter(|kept| kept.is_complete && !kept.files.spec.is_ephemeral);
+                .filter(|kept| kept.is_complete && !kept.files.is_temporary());
             Ok(KeptList {
                 kept: complete.map(|kept| kept.files).collect(),
                 orphaned: self.orphans_on(node, &directories).await?,

@@ -1,7 +1,11 @@
-//! Restores a namespace inside a member: from the body of a request, or from a host's file.
+//! Restores a namespace inside a member: from the body of a request, or from a host's file. The
+//! member is then the restore's client too.
+
+pub(super) mod controller;
+pub(super) mod record;
 
 use std::fs::File;
-use std::io::{self, Read, Seek as _, Write as _};
+use std::io::{self, Seek as _, Write as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,23 +13,19 @@ use axum::body::Body;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use coracle_api::{ObjectKey, Status};
-use coracle_backup::restore::{Client, IsOver, MemberUndo, NamespaceRestore, read_chunk};
+use coracle_backup::restore::{Client, IsOver, MemberUndo, NamespaceRestore};
 use coracle_backup::{Backup, BackupKey, with_causes};
 use coracle_credentials::tls::random_token;
 use coracle_engine::recovery::namespace::Existing;
 use coracle_manifest::caller::{Caller, Interrupted};
 use coracle_member_handle::{ClusterResult, Error, ErrorKind};
-use coracle_node_driver::images::IMAGE_BYTES_MAX;
 use coracle_os::task::spawn_blocking;
-use coracle_routes::Operation as _;
-use coracle_routes::table::{ImportImage, RestoreNamespace, UPLOAD_PIECE_BYTES_MAX};
-use coracle_routes::types::{
-    ImportedImage, KeptListParameters, NameParameters, RestoreParameters, RestoredNamespace,
-};
+use coracle_routes::table::RestoreNamespace;
+use coracle_routes::types::{KeptListParameters, RestoreParameters, RestoredNamespace};
+use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::{TryStreamExt as _, stream};
 use http::request::Parts;
-use http::{Request, Response, StatusCode};
+use http::{Response, StatusCode};
 use tokio_util::sync::CancellationToken;
 
 use super::HttpServer;
@@ -43,22 +43,6 @@ struct Local(Caller);
 impl Client for Local {
     fn api(&self) -> coracle_client::Client {
         self.0.client().failing_with()
-    }
-
-    fn import_image<'a>(
-        &'a self,
-        name: &'a str,
-        bytes: Box<dyn Read + Send>,
-        length: u64,
-    ) -> BoxFuture<'a, ClusterResult<ImportedImage>> {
-        Box::pin(async move {
-            let body = image_body(bytes, length).await.map_err(Status::internal)?;
-            let name = name.to_owned();
-            let request = Request::put(ImportImage.target(&NameParameters { name })).body(body);
-            let api = self.api();
-            let response = api.send(request.map_err(Status::internal)?).await?;
-            coracle_client::decode::<ImportImage>(api.collect(response).await?)
-        })
     }
 
     /// It reads the member's state without authorization, because only administrators restore.
@@ -88,23 +72,8 @@ impl Client for Local {
     }
 }
 
-/// The import takes an archive of unknown size for a container image, so only those are streamed
-/// that are too large for WebAssembly.
-async fn image_body(bytes: Box<dyn Read + Send>, length: u64) -> io::Result<Body> {
-    if length <= IMAGE_BYTES_MAX as u64 {
-        let (whole, _) = read_chunk(bytes, length).await?;
-        return Ok(whole.into());
-    }
-    let chunks = stream::try_unfold(bytes, |bytes| async move {
-        let (chunk, rest) = read_chunk(bytes, UPLOAD_PIECE_BYTES_MAX as u64).await?;
-        io::Result::Ok((!chunk.is_empty()).then_some((chunk, rest)))
-    });
-    Ok(Body::from_stream(chunks))
-}
-
 impl HttpServer {
-    /// Restores a namespace on a user's behalf. If the future is dropped, a task brings the old
-    /// state back.
+    /// Restores a namespace on a user's behalf. If the future is dropped, the restore is canceled.
     pub fn restore_namespace(
         &self,
         caller: Caller,
@@ -113,21 +82,22 @@ impl HttpServer {
         existing: Existing,
     ) -> BoxFuture<'_, ClusterResult<RestoredNamespace>> {
         Box::pin(async move {
-            let undos = self.undos()?;
             let canceled = CancellationToken::new();
             let _cancel = canceled.clone().drop_guard();
             let task = coracle_os::task::spawn(async move {
                 let client = Local(caller);
-                let restore = NamespaceRestore::prepare(&client, backup, &namespace, existing);
-                let outcome = restore.await?.run(&undos, &canceled).await;
-                if let Err(error) = &outcome {
-                    tracing::warn!(
-                        namespace,
-                        error = with_causes(error),
-                        "a restore has failed"
-                    );
+                let mut restore =
+                    NamespaceRestore::prepare(&client, backup, &namespace, existing).await?;
+                let report = restore.run(&canceled).await?;
+                if let Some(Err(error)) =
+                    canceled.run_until_cancelled(restore.until_serving()).await
+                {
+                    let undo = report
+                        .undo
+                        .map_or_default(|it| format!("\nIts undo is {it}"));
+                    return Err(Error::new(ErrorKind::Failed, format!("{error}{undo}")));
                 }
-                outcome
+                Ok(report)
             });
             let stopped =
                 |error| Error::new(ErrorKind::Stopped, "the restore has ended").because(error);

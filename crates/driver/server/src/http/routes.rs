@@ -43,6 +43,7 @@ mod cluster;
 mod guests;
 mod health;
 mod membership;
+mod restores;
 mod sql;
 mod storage;
 
@@ -379,6 +380,10 @@ impl<'a> Incoming<'a> {
             RouteId::ChangeSettings => self.change_settings(bytes).await?,
             RouteId::SaveSnapshot => self.save_snapshot(bytes).await?,
             RouteId::RestoreNamespace => self.restore_namespace(body).await?,
+            RouteId::ChangeRestore => self.change_restore(bytes).await?,
+            RouteId::GetRestore => self.get_restore().await?,
+            RouteId::UploadRestoredImage => self.upload_restored_image(bytes).await?,
+            RouteId::GetUndo => self.get_undo().await?,
             RouteId::GetDiskReserve => self.get_disk_reserve()?,
             RouteId::GetBackupKey => self.get_backup_key(),
             RouteId::SetBackupSchedule => self.set_backup_schedule(bytes).await?,

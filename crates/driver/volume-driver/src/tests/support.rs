@@ -182,9 +182,8 @@ impl Cluster {
                 placement: self.placement.clone(),
                 capacity: 1 << 30,
                 claim: "default/data".into(),
-                spec: None,
                 members: members.into(),
-                report: None,
+                ..PlacedVolume::default()
             }),
         };
         for (node, host) in &self.hosts {

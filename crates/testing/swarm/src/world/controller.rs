@@ -11,6 +11,7 @@ use std::time::Duration;
 use coracle_api::{ObjectKey, Revision};
 use coracle_engine::member_controller::{
     Context, Departures, Input, Job, MemberController, MemberManager, Output, RemovedNodes,
+    Restores,
 };
 use coracle_store::{Transaction, View};
 
@@ -63,6 +64,7 @@ impl World {
         let member = &self.members[m];
         self.start_controller(process, RemovedNodes::new(member.id, member.name()));
         self.start_controller(process, Departures);
+        self.start_controller(process, Restores::new(self.members[m].name()));
         self.start_node_controllers(m);
         self.start_volume_host(m);
     }

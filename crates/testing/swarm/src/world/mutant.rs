@@ -115,6 +115,10 @@ impl World {
                 let writes = &mut transaction.writes;
                 return writes.retain(|write| write.key().resource != SECRETS);
             }
+            Some(Mutation::RestoreUnrecorded) => {
+                let writes = &mut transaction.writes;
+                return writes.retain(|write| !write.key().name.contains("/journal/"));
+            }
             _ => return,
         };
         transaction.preconditions.retain(|precondition| {

@@ -44,6 +44,10 @@ pub(crate) struct Replication {
     pub(crate) saves: BTreeMap<String, Result<Written, SubmitError>>,
     /// The archives of `coracle volume restore`, by the ID of the request.
     pub(crate) uploads: BTreeMap<String, Journal>,
+    /// What the running restore of a namespace would replace.
+    pub(crate) replacements: Vec<Replacement>,
+    /// The volumes that such a restore has replaced. A pod on a lost node may still write to one.
+    pub(super) replaced: BTreeSet<String>,
     /// The archives that `coracle snapshot restore` has left on the first member, by volume.
     restored: BTreeMap<String, Journal>,
     files: BTreeMap<StoreId, CopyFiles>,
@@ -56,6 +60,14 @@ pub(crate) struct Replication {
     rng: Rng,
     /// The last number that was used for a record, a request, a store or a run.
     counter: u64,
+}
+
+/// A claim, its present volume, and the contents of the one that a restore gives it.
+#[derive(Debug)]
+pub(crate) struct Replacement {
+    pub(crate) claim: String,
+    pub(crate) volume: String,
+    pub(crate) archive: Journal,
 }
 
 /// The directory of one copy.
@@ -103,6 +115,7 @@ struct Pods {
 #[derive(Clone, Debug)]
 struct Mount {
     claim: String,
+    volume: String,
     run: CopyRun,
     session: SessionId,
     epoch: u64,
@@ -129,6 +142,8 @@ impl Replication {
             promises: BTreeMap::new(),
             saves: BTreeMap::new(),
             uploads: BTreeMap::new(),
+            replacements: Vec::new(),
+            replaced: BTreeSet::new(),
             restored: BTreeMap::new(),
             files: BTreeMap::new(),
             running: BTreeMap::new(),

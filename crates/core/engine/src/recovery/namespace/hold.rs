@@ -1,7 +1,7 @@
 //! Stops a workload while its namespace is restored, in a way that anybody can undo.
 //!
-//! The workload itself records what was changed. So a restore that is repeated after a crash, and a
-//! backup that is saved meanwhile, still know how it is meant to run.
+//! The workload itself records what was changed. So a backup that is saved meanwhile, and a restore
+//! that follows an unfinished one, still know how it is meant to run.
 
 use coracle_api::GroupResource;
 use coracle_api::annotations::UNFINISHED_RESTORE;
@@ -13,7 +13,7 @@ use coracle_api::resources::{
 use serde_json::{Value, json};
 
 /// Returns the merge patch of a `spec` with which a kind has no pods, if it creates any.
-pub(super) fn stopping(resource: &GroupResource) -> Option<Value> {
+pub(crate) fn stopping(resource: &GroupResource) -> Option<Value> {
     if [DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS].contains(resource) {
         Some(json!({"replicas": 0}))
     } else if *resource == STATEFUL_SETS {
@@ -29,24 +29,24 @@ pub(super) fn stopping(resource: &GroupResource) -> Option<Value> {
     }
 }
 
-/// Returns the merge patch that marks an object with the time of the backup, and stops its pods.
-pub fn hold_patch(resource: &GroupResource, object: &Value, saved_at: &str) -> Value {
-    let mut patch = json!({"metadata": {"annotations": {UNFINISHED_RESTORE: saved_at}}});
+/// Returns [`UNFINISHED_RESTORE`] of an object.
+pub fn mark_of(object: &Value) -> Option<&str> {
+    object["metadata"]["annotations"][UNFINISHED_RESTORE].as_str()
+}
+
+/// Returns an object with a mark, and without pods.
+pub(crate) fn held(resource: &GroupResource, object: &Value, mark: &str) -> Value {
+    let mut patch = json!({"metadata": {"annotations": {UNFINISHED_RESTORE: mark}}});
     if let Some(spec) = stopping(resource) {
         let release = inverse(&spec, &released(object)["spec"]);
         patch["metadata"]["annotations"][HELD_SPEC] = release.to_string().into();
         patch["spec"] = spec;
     }
-    patch
-}
-
-/// Returns an object as it is after [`hold_patch`].
-pub fn held(resource: &GroupResource, object: &Value, saved_at: &str) -> Value {
-    patched(object, &hold_patch(resource, object, saved_at))
+    patched(object, &patch)
 }
 
 /// Returns an object as it would be if no restore had stopped it.
-pub fn released(object: &Value) -> Value {
+pub(crate) fn released(object: &Value) -> Value {
     release_patch(object).map_or_else(|| object.clone(), |patch| patched(object, &patch))
 }
 

@@ -2,26 +2,28 @@
 //! fields. They mostly follow Velero's.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use coracle_api::annotations::known;
-use coracle_api::json::{items, text};
+use coracle_api::json::items;
 use coracle_api::resources::{
     CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES,
-    ENDPOINTS, EVENTS, JOBS, LEASES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_QUOTAS,
-    SECRETS, SERVICES, STATEFUL_SETS, kind_of,
+    ENDPOINTS, EVENTS, JOBS, LEASES, NAMESPACES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    RESOURCE_QUOTAS, SECRETS, SERVICES, STATEFUL_SETS, kind_of,
 };
 use coracle_api::storage::{
     BOUND_BY_CONTROLLER, RESTORE_PENDING, SELECTED_NODE, provision_replicated,
 };
 use coracle_api::typed::{AnyObject, Job, PersistentVolume, Pod, Service};
-use coracle_api::{FOREGROUND, GroupResource, ORPHAN, Resource};
+use coracle_api::{FOREGROUND, GroupResource, ORPHAN, Object, ObjectKey, Resource};
 use coracle_runtime::canonical_image_name;
+use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::{SavedClaim, SavedObject};
+use super::items::ClaimItem;
 
 /// Pods, and the kinds that create them.
-pub const WORKLOADS: [GroupResource; 8] = [
+pub(crate) const WORKLOADS: [GroupResource; 8] = [
     CRON_JOBS,
     DAEMON_SETS,
     DEPLOYMENTS,
@@ -46,12 +48,17 @@ const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/contro
 
 /// The stages in which objects are restored, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub(crate) enum Stage {
+    Namespace,
+    /// Claims precede the LimitRanges, which may reject those that were created before them.
+    Claims,
     /// What pods need, such as Services and NetworkPolicies.
     Configuration,
     /// Secrets follow the ServiceAccounts, because the cluster deletes a token's Secret unless its
     /// ServiceAccount exists.
     Secrets,
+    Keys,
+    Images,
     /// Workloads follow the data, so that no pod starts with an empty volume.
     Workloads,
     /// Custom resources follow the objects that they own, which an operator would otherwise
@@ -61,8 +68,10 @@ pub enum Stage {
     Quotas,
 }
 
-pub fn stage(resource: &GroupResource) -> Stage {
-    if *resource == SECRETS {
+pub(crate) fn stage(resource: &GroupResource) -> Stage {
+    if *resource == NAMESPACES {
+        Stage::Namespace
+    } else if *resource == SECRETS {
         Stage::Secrets
     } else if WORKLOADS.contains(resource) {
         Stage::Workloads
@@ -75,52 +84,62 @@ pub fn stage(resource: &GroupResource) -> Stage {
     }
 }
 
-pub fn name(object: &SavedObject) -> &str {
-    AnyObject(&object.value).metadata().name()
+pub fn name(object: &Value) -> &str {
+    AnyObject(object).metadata().name()
 }
 
-/// Returns a name such as `deployment/web`.
-pub fn title(object: &SavedObject) -> String {
-    format!(
-        "{}/{}",
-        object.resource.gvk.kind.to_lowercase(),
-        name(object)
-    )
+/// Returns a name such as `deployment/web`. The object must have its `kind`.
+pub(crate) fn title(object: &Value) -> String {
+    let kind = object["kind"].as_str().unwrap_or_default();
+    format!("{}/{}", kind.to_lowercase(), name(object))
+}
+
+/// Returns the key of a namespace itself, or of one of its objects.
+pub(crate) fn key(resource: &GroupResource, namespace: &str, name: &str) -> ObjectKey {
+    if *resource == NAMESPACES {
+        ObjectKey::new(NAMESPACES, "", namespace)
+    } else {
+        ObjectKey::new(resource.clone(), namespace, name)
+    }
+}
+
+pub(crate) fn workloads<'a>(
+    view: &'a View,
+    namespace: &'a str,
+) -> impl Iterator<Item = &'a Arc<Object>> {
+    let kinds = WORKLOADS.into_iter();
+    kinds.flat_map(move |kind| view.list(&kind, Some(namespace)))
 }
 
 /// Whether an object is short-lived, or the cluster creates it again from the others.
-pub fn is_derived(object: &SavedObject, all: &[SavedObject]) -> bool {
-    let resource = &object.resource.group_resource;
-    let mut owners = items(&object.value["metadata"], "ownerReferences").iter();
-    let controller = owners.find(|owner| owner["controller"] == true);
+pub(crate) fn is_derived(view: &View, object: &Object) -> bool {
+    let key = object.key();
+    let resource = &key.resource;
+    let controller = object.metadata().controller();
     if [EVENTS, LEASES].contains(resource) {
         true
     } else if [PODS, REPLICA_SETS, CONTROLLER_REVISIONS, ENDPOINT_SLICES].contains(resource) {
         controller.is_some()
     } else if *resource == ENDPOINTS {
-        all.iter().any(|other| {
-            other.resource.group_resource == SERVICES
-                && name(other) == name(object)
-                && Service(&other.value).pod_selector().is_some()
-        })
+        let service = view.object(&ObjectKey::new(SERVICES, &key.namespace, &key.name));
+        service.is_some_and(|it| Service(&it.value(None)).pod_selector().is_some())
     } else if *resource == CONFIG_MAPS {
-        name(object) == "kube-root-ca.crt"
+        &*key.name == "kube-root-ca.crt"
     } else {
         // The Job of a CronJob, or the claim of an ephemeral volume.
-        controller.is_some_and(|owner| matches!(text(owner, "kind"), "CronJob" | "Pod"))
+        controller.is_some_and(|owner| matches!(&*owner.kind, "CronJob" | "Pod"))
     }
 }
 
 /// Whether creating the object would repeat work that is done.
-pub fn has_finished(object: &SavedObject) -> bool {
-    let resource = &object.resource.group_resource;
-    (*resource == PODS && Pod(&object.value).is_terminal())
-        || (*resource == JOBS && Job(&object.value).finished().is_some())
+pub(crate) fn has_finished(resource: &GroupResource, object: &Value) -> bool {
+    (*resource == PODS && Pod(object).is_terminal())
+        || (*resource == JOBS && Job(object).finished().is_some())
 }
 
 /// Returns an object without the fields that the cluster has assigned to it. A restore treats two
 /// objects as the same if this function returns equal values for them.
-pub fn desired(kind: &Resource, stored: &Value) -> Value {
+pub(crate) fn desired(kind: &Resource, stored: &Value) -> Value {
     let resource = &kind.group_resource;
     let mut object = stored.clone();
     // The version that saved these has ignored them, and this one would refuse the object.
@@ -208,8 +227,8 @@ fn children(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Returns a claim that gets a new volume. If it had files, no pod can use it until they are back.
-pub fn desired_claim(saved: &SavedClaim) -> Value {
-    let mut claim = desired(&saved.object.resource, &saved.object.value);
+pub(crate) fn desired_claim(saved: &ClaimItem) -> Value {
+    let mut claim = desired(&saved.object().resource, &saved.value);
     let volume = PersistentVolume(&saved.volume);
     if volume.is_managed() {
         remove(&mut claim, "/spec", &["volumeName", "selector"]);
@@ -223,7 +242,7 @@ pub fn desired_claim(saved: &SavedClaim) -> Value {
     claim
 }
 
-fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
+pub(crate) fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
     if let Some(Value::Object(map)) = object.pointer_mut(pointer) {
         map.retain(|field, _| !fields.contains(&field.as_str()));
     }

@@ -6,15 +6,14 @@ use coracle_api::Status;
 use coracle_node_driver::volumes::Urgency;
 use coracle_routes::table::{
     ChangeSettings, EndBackupSchedule, GetBackupKey, GetDiskReserve, GetSettings, InjectFaults,
-    ListFaults, RemoveFaults, RestoreNamespace, SaveSnapshot, SetBackupSchedule,
+    ListFaults, RemoveFaults, SaveSnapshot, SetBackupSchedule,
 };
 use coracle_routes::types::{BackupKeyFile, Empty};
 use http::Response;
 
 use super::{Incoming, Outcome, decode, reply};
 use crate::fault::injector::Injector;
-use crate::http::request_body::RequestBody;
-use crate::http::{admin, faults, restore};
+use crate::http::{admin, faults};
 
 impl Incoming<'_> {
     pub(super) fn get_settings(&self) -> Response<Body> {
@@ -35,22 +34,6 @@ impl Incoming<'_> {
     pub(super) async fn save_snapshot(&self, bytes: Bytes) -> Outcome {
         let user = &self.request.user;
         admin::snapshot(self.server, user, decode(SaveSnapshot, bytes)?).await
-    }
-
-    pub(super) async fn restore_namespace(&self, body: &mut RequestBody) -> Outcome {
-        let message = "a browser must send a backup as application/octet-stream";
-        self.check_browser(|media| media == b"application/octet-stream", message)?;
-        self.refuse_parameters_except("a restore", &["existing", "undo"])?;
-        let wanted = self.parameters(RestoreNamespace);
-        let caller = self.caller();
-        Box::pin(restore::respond(
-            self.server,
-            caller,
-            self.parts,
-            wanted,
-            body,
-        ))
-        .await
     }
 
     pub(super) fn get_disk_reserve(&self) -> Outcome {

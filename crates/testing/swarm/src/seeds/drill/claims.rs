@@ -4,6 +4,8 @@
 //! Every sync is checked as it happens. After each incident, every claim must take writes again and
 //! have all its copies in time.
 
+mod restores;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use coracle_api::typed::PersistentVolume;
 use coracle_api::typed::Pod;
 use coracle_base::Rng;
 use coracle_engine::membership::removal::Remove;
+use coracle_engine::recovery::namespace::record::Restore;
 use coracle_volume::placement::COPIES;
 use serde_json::json;
 
@@ -68,6 +71,8 @@ pub(in crate::seeds) struct ClaimDrill {
     incidents: [Incident; INCIDENTS],
     /// Whether the cluster has the shortest patience, so that short faults move claims too.
     is_impatient: bool,
+    /// Whether the namespace is restored after the incidents.
+    restores_namespace: bool,
     rng: Rng,
 }
 
@@ -107,6 +112,7 @@ impl ClaimDrill {
             machines,
             incidents,
             is_impatient: seed % 2 == 1,
+            restores_namespace: seed.is_multiple_of(3),
             rng,
         }
     }
@@ -163,6 +169,10 @@ impl ClaimDrill {
                 Incident::LostCluster => drill.lose_the_cluster(),
                 Incident::RestoredClaim => drill.restore_a_claim(),
             }
+            drill.settle();
+        }
+        if self.restores_namespace {
+            drill.restore_the_namespace();
             drill.settle();
         }
         drill.delete_claims();
@@ -626,6 +636,7 @@ impl fmt::Display for ClaimRun<'_> {
             writeln!(f, "{claim}: {:?}", c.replicated_volume(claim))?;
             f.write_str(&c.show(&format!("pvc/{claim} events")))?;
         }
+        writeln!(f, "{:?}", Restore::find(c.view(), "default"))?;
         f.write_str(&c.show("pods"))
     }
 }

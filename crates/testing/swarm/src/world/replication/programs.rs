@@ -94,6 +94,7 @@ impl World {
                 copy.session = Some(session);
                 Mount {
                     claim: copy.claim().to_owned(),
+                    volume: copy.volume.clone(),
                     run,
                     session,
                     epoch,
@@ -275,9 +276,9 @@ impl World {
         if self.replication.rng.below(4) == 0 {
             return;
         }
-        let claim = mount.claim.clone();
+        let Mount { claim, volume, .. } = mount.clone();
         self.sync_journal(mount, move |world, synced| {
-            if synced.is_ok() {
+            if synced.is_ok() && !world.replication.replaced.contains(&volume) {
                 world.totals.add(Class::ReplicatedSyncs, 1);
                 world.promise(&claim, written);
             }
