@@ -29,17 +29,21 @@ enum Refusal {
     SameVersion(String),
     #[error("it has a version, but only .sql files can be applied")]
     NotSql,
-    #[error("migrations in subdirectories are not supported")]
+    #[error("migrations in subdirectories are not supported; copy them into one directory")]
     Nested,
     #[error("Flyway would skip it and refinery would run it, and no V file has its version")]
     AmbiguousUndo,
     #[error("it may undo a migration whose up file is missing; add that file, or rename this one")]
     UnpairedUndo,
-    #[error("Flyway's placeholders are not supported")]
+    #[error("Flyway's placeholders are not supported; write their values into the file")]
     Placeholder,
-    #[error("the directive {0:?} is not supported")]
+    #[error(
+        "the directive {0:?} is not supported; remove it if the statements are right without it"
+    )]
     Directive(String),
-    #[error("every migration runs in a transaction, so {0:?} is not supported")]
+    #[error(
+        "every migration runs in a transaction, so {0:?} is not supported; run those statements with --file"
+    )]
     NoTransaction(String),
     #[error("the statements after {0:?} may undo the migration; remove them or that comment")]
     UnknownUndo(String),

@@ -222,7 +222,9 @@ pub enum VolumeError {
         "subPath of the volume {volume:?}, which containers write to, requires Docker Engine 26 or later, or a node that runs as root beside its Engine"
     )]
     SubPathUnsupported { volume: String },
-    #[error("mountPropagation of a subPath is not supported (volume {volume:?})")]
+    #[error(
+        "mountPropagation of a subPath is not supported (volume {volume:?}); mount the whole volume"
+    )]
     SubPathPropagation { volume: String },
 }
 

@@ -110,7 +110,7 @@ pub enum ComponentizeError {
 pub enum LoadError {
     #[error("its description is not a locked Spin application: {0}")]
     Description(serde_json::Error),
-    #[error("its spin_lock_version {0} is not supported")]
+    #[error("its spin_lock_version {0} is not supported; push it with an earlier Spin")]
     LockVersion(u32),
     #[error("it requires Spin's feature {0:?}, which is not supported")]
     UnsupportedFeature(String),
@@ -142,7 +142,9 @@ pub enum LoadError {
     InvalidSetting { name: &'static str },
     #[error("its triggers are not supported ({kinds}): Coracle runs only http and redis")]
     UnsupportedTriggers { kinds: String },
-    #[error("the executor of the route {route} is not supported: Coracle has no WAGI")]
+    #[error(
+        "the executor of the route {route} is not supported: Coracle has no WAGI; use a wasi:http handler"
+    )]
     UnsupportedExecutor { route: Value },
     #[error(
         "the {kind} {name} has dependencies, which are not supported until `spin registry push` \

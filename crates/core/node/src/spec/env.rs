@@ -31,7 +31,9 @@ pub(crate) enum EnvError {
         name: String,
         key: String,
     },
-    #[error("the source of variable {variable} is not supported")]
+    #[error(
+        "the source of variable {variable} is not supported; use fieldRef, resourceFieldRef, configMapKeyRef or secretKeyRef"
+    )]
     UnsupportedSource { variable: String },
     #[error("missing value for {}", .variables.join(", "))]
     MissingValues { variables: Vec<String> },

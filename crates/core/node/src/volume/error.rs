@@ -11,7 +11,9 @@ use crate::spec::downward::DownwardError;
 pub(crate) enum VolumeError {
     #[error("volumes of type {0} are not supported by this node")]
     UnsupportedType(String),
-    #[error("a source of the projected volume is not supported by this node")]
+    #[error(
+        "a source of the projected volume is not supported by this node; use configMap, secret, downwardAPI or serviceAccountToken"
+    )]
     UnsupportedProjection,
     #[error("the volume must stay in memory, but {0}")]
     NotInMemory(&'static str),

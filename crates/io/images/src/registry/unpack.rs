@@ -216,7 +216,7 @@ impl Tree {
                 fs::hard_link(source, place)
             }
             (EntryType::Symlink, _) if cfg!(windows) => Err(io::Error::other(
-                "links in images are not supported on Windows",
+                "links in images are not supported on Windows; replace them with copies",
             )),
             (EntryType::Symlink, _) => entry.unpack(place).map(drop),
             (EntryType::Regular | EntryType::GNUSparse, _) => {

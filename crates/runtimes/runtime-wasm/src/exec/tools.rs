@@ -54,7 +54,7 @@ pub(crate) enum UsageError {
     TarMissingDirectory,
     #[error("tar: there is nothing to archive")]
     TarMissingPaths,
-    #[error("tar: extracting individual members is not supported")]
+    #[error("tar: extracting individual members is not supported; extract the whole archive")]
     TarMembers,
     #[error("tar: you must specify one of -c or -x")]
     TarMissingMode,
