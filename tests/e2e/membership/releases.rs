@@ -15,10 +15,11 @@ tests! {
     a_volume_of_each_release_is_exported_without_its_cluster: [Program("tar")],
     a_schedule_from_before_the_passphrase_restores_and_asks_for_one: [Program("tar")],
     the_first_archive_opens: [Program("tar")],
+    an_undo_that_a_release_has_kept_restores: [Program("tar")],
 }
 
-/// The releases, oldest first. Their feature levels are 2, 2, 3 and 1.
-const RELEASES: [&str; 4] = ["7968caa8", "51fb3390", "a7ad2ffd", "70693264"];
+/// The releases, oldest first. Their feature levels are 2, 2, 3, 1 and 5.
+const RELEASES: [&str; 5] = ["7968caa8", "51fb3390", "a7ad2ffd", "70693264", "3c4f8090"];
 /// The releases that had no scheduled backups yet.
 const WITHOUT_SCHEDULE: [&str; 2] = ["7968caa8", "51fb3390"];
 const FORMER_NAMES: [&str; 4] = [
@@ -139,6 +140,30 @@ fn the_first_archive_opens() {
         read_note(&cluster);
         read_web(&cluster);
     }
+}
+
+fn an_undo_that_a_release_has_kept_restores() {
+    const UNDO: &str = "shop.replaced-1799551328982.backup";
+    let mut cluster = unpack("3c4f8090", "data");
+    // An undo expires by the time of its file.
+    let file = std::fs::File::open(cluster.path("data/replaced-namespaces").join(UNDO));
+    let renewed = file.and_then(|it| it.set_modified(std::time::SystemTime::now()));
+    renewed.expect("the archive has the undo");
+    start(&mut cluster);
+    let price = || {
+        let get = ["kv", "get", "-n", "shop", "prices", "tea"];
+        cluster.coracle(&get).ok()
+    };
+    assert_eq!(price(), "2");
+
+    let path = format!("/coracle/v1/namespaces/shop/restore?undo={UNDO}");
+    let http = cluster.http();
+    eventually("the cluster has its new feature level", || {
+        let sent = http.send("POST", &path, "application/octet-stream", Vec::new());
+        let response = sent.expect("the member answers");
+        (response.code == 200).then_some(()).ok_or(response)
+    });
+    assert_eq!(price(), "3");
 }
 
 /// Returns a new home with the release's keys, and with its `data` or its `backup`.
