@@ -9,6 +9,9 @@ use crate::key::Text;
 /// owns it. The API does not serve them. Guests access them through their node, and the leader
 /// removes them.
 pub const KEY_VALUES: GroupResource = GroupResource::builtin("coracle.dev", "keyvalues");
+/// The account under which the key-value store records who has used a bucket. No ServiceAccount can
+/// have this name.
+pub const KEY_VALUE_RECORDS: &str = "-used";
 
 /// A known resource decodes to its constant, so that keys need not allocate for it.
 impl<'de> Deserialize<'de> for GroupResource {

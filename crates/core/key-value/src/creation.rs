@@ -5,15 +5,13 @@
 //! that both write the namespace's first key also conflict on that record.
 
 use coracle_api::Object;
-use coracle_api::resources::KEY_VALUES;
+use coracle_api::resources::{KEY_VALUE_RECORDS as RECORDS, KEY_VALUES};
 use coracle_controllers::scope::Owner;
 use coracle_runtime::{KeyValueCall, KeyValueError};
 use coracle_store::{Precondition, Transaction, View};
 
 use crate::{Bucket, below, other, value_of};
 
-/// The account under which the records are stored. No ServiceAccount can have this name.
-const RECORDS: &str = "-used";
 const RECORD_KEY: &str = "buckets";
 /// The maximum number of records in a namespace, because a guest can open any name.
 const RECORDS_MAX: usize = 1024;

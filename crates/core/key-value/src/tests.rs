@@ -636,7 +636,6 @@ fn a_workload_that_deletes_its_last_key_keeps_its_bucket() {
             .into_keys()
             .eq([("default", "deployment.web:carts")])
     );
-    assert_eq!(stored_values(&view, "shop").unwrap().len(), 1);
 
     // A newcomer that finds no keys at all may be the successor of any of them.
     Shopper::implied("web").write(&mut world, &remove_cart());

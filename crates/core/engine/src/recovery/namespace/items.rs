@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_api::resources::{KEY_VALUES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PODS};
+use coracle_api::resources::{
+    KEY_VALUE_RECORDS, KEY_VALUES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PODS,
+};
 use coracle_api::{GroupResource, Object, ObjectKey, Registry};
 use coracle_store::View;
 use serde::{Deserialize, Serialize};
@@ -155,6 +157,15 @@ pub(crate) fn body_of(row: &Object) -> Value {
     serde_json::from_slice(row.body()).unwrap_or_default()
 }
 
+/// Lists the rows of a namespace's buckets, without the store's own records.
+pub(super) fn keys_of<'a>(
+    view: &'a View,
+    namespace: &'a str,
+) -> impl Iterator<Item = &'a Arc<Object>> {
+    let rows = view.list(&KEY_VALUES, Some(namespace));
+    rows.filter(|row| row.key().name.split('/').next() != Some(KEY_VALUE_RECORDS))
+}
+
 /// Returns `ACCOUNT/BUCKET/` of a row.
 pub(super) fn bucket_of(row: &Object) -> &str {
     let name = &*row.key().name;
@@ -188,7 +199,7 @@ pub fn objects_of(view: &View, namespace: &str) -> Vec<ObjectItem> {
 pub fn rows_of(view: &View, namespace: &str) -> Vec<Rows> {
     let mut ranges: Vec<Rows> = Vec::new();
     let mut bytes = 0;
-    for row in view.list(&KEY_VALUES, Some(namespace)) {
+    for row in keys_of(view, namespace) {
         let bucket = bucket_of(row);
         let after = match ranges.last_mut().filter(|last| last.bucket == bucket) {
             None => Some(bucket.to_owned()),

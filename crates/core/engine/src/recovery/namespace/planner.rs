@@ -5,8 +5,8 @@ mod writers;
 use std::collections::BTreeSet;
 
 use coracle_api::resources::{
-    DAEMON_SETS, DEPLOYMENTS, JOBS, KEY_VALUES, NODES, PERSISTENT_VOLUME_CLAIMS,
-    PERSISTENT_VOLUMES, PODS, REPLICA_SETS, RESOURCE_QUOTAS, STATEFUL_SETS,
+    DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS,
+    REPLICA_SETS, RESOURCE_QUOTAS, STATEFUL_SETS,
 };
 use coracle_api::storage::attribute;
 use coracle_api::typed::{AnyObject, Node, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -396,7 +396,7 @@ impl<'a> Planner<'a> {
                 self.plan.newer.push(title);
             }
         }
-        let rows = self.view.list(&KEY_VALUES, Some(namespace));
+        let rows = items::keys_of(self.view, namespace);
         let present: BTreeSet<&str> = rows.map(|row| items::bucket_of(row)).collect();
         let newer = present.into_iter().filter(|it| !buckets.contains(*it));
         self.plan.newer.extend(newer.map(describe));

@@ -1,4 +1,6 @@
-use coracle_api::resources::{CONFIG_MAPS, DEPLOYMENTS, KEY_VALUES, PODS, RESOURCE_QUOTAS};
+use coracle_api::resources::{
+    CONFIG_MAPS, DEPLOYMENTS, KEY_VALUE_RECORDS, KEY_VALUES, PODS, RESOURCE_QUOTAS,
+};
 use coracle_api::{Attributes, GroupResource, ObjectKey, Registry, Status, canonical_json};
 use coracle_base::Timestamp;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
@@ -202,6 +204,15 @@ fn each_newer_row_of_a_saved_bucket_is_in_exactly_one_range() {
     let view = cluster.0.view();
     let changes = ranges.iter().flat_map(|it| it.changes(&view, NAMESPACE));
     assert_eq!(changes.map(|it| it.name).collect::<Vec<_>>(), newer);
+}
+
+#[test]
+fn the_records_of_the_key_value_store_are_neither_restored_nor_listed() {
+    let mut cluster = Cluster::new();
+    cluster.set(&format!("{KEY_VALUE_RECORDS}/carts/buckets"), 1);
+    assert_eq!(cluster.saved_rows(), []);
+    let plan = cluster.plan(Existing::Replace, &[]).unwrap().plan;
+    assert_eq!(plan.newer, [""; 0]);
 }
 
 #[test]
