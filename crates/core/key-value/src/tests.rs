@@ -240,6 +240,7 @@ fn buckets_and_accounts_do_not_see_each_other() {
             namespace: "shop".into(),
             account: account.into(),
             name: "stock".into(),
+            is_implied: false,
         };
         assert_eq!(
             other.prepare(&world.options, &view, &get, Rows::default()),
