@@ -144,7 +144,7 @@ fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
     let pod = || cluster.names("pods").join(" ");
     let first = pod();
     browser.run(&format!("location.hash = '#/pods/default/{first}'"));
-    browser.expect_text(" MiB");
+    browser.expect_text("\u{a0}KiB");
     browser.expect_text("millicores");
     browser.run("document.querySelector('.title .tools button').click()");
     browser.expect_text("creates a new pod");
@@ -152,7 +152,7 @@ fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
     cluster.until_gone(&format!("pod/{first}"));
     cluster.until_ready("deployment/shop");
     browser.expect_text(&pod());
-    browser.expect_text(" MiB");
+    browser.expect_text("\u{a0}KiB");
     assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
 }
 

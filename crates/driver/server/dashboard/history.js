@@ -38,7 +38,7 @@ export function day(history, isOwn) {
     const title = isIngress ? 'Requests through the Ingress' : isOwn(series) ? 'Usage' : `${kinds.get(resource)?.name ?? resource} ${name}`;
     return section(title,
       h('dl.card.plots', {},
-        !isIngress && [plot(range, 'cpu', 'CPU', 'millicores'), plot(range, 'memory', 'Memory', 'MiB')],
+        !isIngress && [plot(range, 'cpu', 'CPU in millicores', ''), plot(range, 'memory', 'Memory', 'MiB')],
         intervals.some(({ latencies }) => sum(latencies) > 0) && requestPlots(range)),
       quiet(legend(range)));
   });

@@ -37,9 +37,10 @@ export function overviewPage(scope, namespace) {
       hosts.length > 0 && `Its address is ${hosts.join(' or ')}.`,
       backups?.lastComplete && `The last complete backup is ${age(backups.lastComplete)} old.`,
     ];
+    const title = headline(status, pods, unhealthy);
     return [
-      h('div.hero', {}, h('h1', {}, headline(status, pods, unhealthy)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
-      problems.length > 0 && section('Needs attention', h('ul.card.problems', {}, problems.map(problem))),
+      h('div.hero', {}, h('h1', {}, title), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
+      problems.some(({ message }) => message !== title) && section('Needs attention', h('ul.card.problems', {}, problems.map(problem))),
       unhealthy.length > 0 && section('Pods that are not healthy', trouble(pods, unhealthy, status.value?.pods?.unhealthy ?? [])),
       failing.length > 0 && section('Failing objects', failures(failing)),
       (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),

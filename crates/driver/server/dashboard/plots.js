@@ -42,7 +42,7 @@ export function plot(range, field, title, unit) {
   const { start, step } = range;
   const points = Array.from(range.points);
   const values = points.map((point) => point?.[field]);
-  const shown = (value) => (value == null ? '–' : `${figure(value)} ${unit}`);
+  const shown = (value) => (value == null ? '–' : `${figure(value)} ${unit}`.trimEnd());
   const peak = Math.max(0, ...values.filter((value) => value != null));
   const top = ceiling(peak);
   const y = (value) => HEIGHT * (1 - value / top);

@@ -8,7 +8,9 @@ export const metricsPath = (path) => path.replace('/api/v1', '/apis/metrics.k8s.
 /** The server writes nanocores and KiB. */
 export function usage(metrics) {
   const sum = (name) => (metrics.containers ?? [metrics]).reduce((total, part) => total + parseInt(part.usage[name], 10), 0);
-  return { CPU: `${Math.ceil(sum('cpu') / 1e6)}m`, Memory: `${(sum('memory') / 1024).toFixed(1)} MiB` };
+  const kibibytes = sum('memory');
+  const memory = kibibytes < 1024 ? `${kibibytes}\u00a0KiB` : `${(kibibytes / 1024).toFixed(1)}\u00a0MiB`;
+  return { CPU: `${Math.ceil(sum('cpu') / 1e6)}m`, Memory: memory };
 }
 
 /** Polls the usage of some pods. Gives the columns for their table, which are empty for a pod that has not been measured. */
