@@ -28,6 +28,9 @@ spec:
             port: 3000
           periodSeconds: 2
         resources:
+          requests:         # what the node reserves for each pod
+            memory: "64Mi"
+            cpu: "100m"
           limits:
             memory: "512Mi" # the pod is killed if it exceeds this
             cpu: "500m"     # Half a CPU core
