@@ -1,4 +1,4 @@
-# docs/design/extending.md explains the setup. A run by hand does everything except publishing.
+# design/extending.md explains the setup. A run by hand does everything except publishing.
 # The binaries use no cache, so nothing from another run can get into them.
 name: Release
 

@@ -91,7 +91,7 @@ pub fn main() -> anyhow::Result<()> {
 /// Opens a connection that offers only the given HTTP version.
 #[expect(
     deprecated,
-    reason = "ring stays the provider: see docs/design/dependencies.md"
+    reason = "ring stays the provider: see design/dependencies.md"
 )]
 pub(crate) async fn connect(
     order: &Order,

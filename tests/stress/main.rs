@@ -1,4 +1,4 @@
-//! Long runs against real members, which `docs/design/testing.md` describes. Each takes its own
+//! Long runs against real members, which `design/testing.md` describes. Each takes its own
 //! arguments, as in `cargo test --workspace --test stress -- endure --for 3m`.
 
 use std::io::Write as _;

@@ -1,5 +1,5 @@
 //! The owner's test: seeded random sequences of real commands on one to three real members, with
-//! applications that record what they stored. `docs/design/testing.md` lists the checks.
+//! applications that record what they stored. `design/testing.md` lists the checks.
 //!
 //! Run it with `cargo test --workspace --test stress -- owner --commands 100`.
 

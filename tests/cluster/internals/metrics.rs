@@ -215,7 +215,7 @@ async fn two_machines_count_their_commits_and_their_traffic_and_every_metric_is_
     ] {
         assert!(value(&text, series) > 0.0, "{series}");
     }
-    let page = include_str!("../../../docs/operate/monitoring.md");
+    let page = include_str!("../../../docs/operate/metrics.md");
     for (name, _) in text
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))

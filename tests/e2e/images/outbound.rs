@@ -146,7 +146,7 @@ fn self_signed(is_ca: rcgen::IsCa) -> rcgen::CertifiedKey<rcgen::KeyPair> {
 /// requires that client certificate.
 #[expect(
     deprecated,
-    reason = "ring stays the provider: see docs/design/dependencies.md"
+    reason = "ring stays the provider: see design/dependencies.md"
 )]
 fn registry(
     own: &rcgen::CertifiedKey<rcgen::KeyPair>,

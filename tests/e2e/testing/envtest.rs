@@ -184,7 +184,7 @@ impl Suite {
         let (certificate, key) = self.serving_certificate();
         #[expect(
             deprecated,
-            reason = "ring stays the provider: see docs/design/dependencies.md"
+            reason = "ring stays the provider: see design/dependencies.md"
         )]
         let config = rustls::ServerConfig::builder_with_provider(Arc::new(
             rustls::crypto::ring::default_provider(),

@@ -26,7 +26,7 @@ static IS_DELETED: AtomicBool = AtomicBool::new(false);
 pub(crate) async fn serve() -> Result<!, Box<dyn Error>> {
     #[expect(
         deprecated,
-        reason = "ring stays the provider: see docs/design/dependencies.md"
+        reason = "ring stays the provider: see design/dependencies.md"
     )]
     let provider = Arc::new(crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();

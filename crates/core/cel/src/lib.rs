@@ -4,7 +4,6 @@
 //! An [`Env`] declares variables and compiles an expression into a [`Program`]. The program runs on
 //! `serde_json` values without copying them. The same inputs always give the same result and cost,
 //! because loops visit a map in key order. This crate does not depend on the store or on requests.
-//! `docs/reference/extensions.md` lists the functions and limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

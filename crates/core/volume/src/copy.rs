@@ -2,7 +2,7 @@
 //!
 //! A [`VolumeCopy`] makes every decision about replication. Its driver keeps it under a lock, calls
 //! [`VolumeCopy::step`] and does the IO that the [`Output`]s ask for. The outputs of one step must
-//! be queued before the next step runs. `docs/design/volumes.md` explains the protocol.
+//! be queued before the next step runs. `design/volumes.md` explains the protocol.
 
 mod allowance;
 mod blockage;

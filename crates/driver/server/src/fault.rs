@@ -2,7 +2,6 @@
 //! administrators send them as JSON.
 //!
 //! Each fault is something that a real Kubernetes cluster does to its clients.
-//! `docs/reference/search.md` explains how each one arises there.
 
 pub mod injector;
 pub mod text;

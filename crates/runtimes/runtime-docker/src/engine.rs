@@ -112,7 +112,7 @@ impl Engine {
             .map_err(|error| {
                 let reason = match error.kind() {
                     std::io::ErrorKind::NotFound => {
-                        "there is no such socket: is Docker installed and running?".into()
+                        "there is no such socket, so Docker is not installed or not running".into()
                     }
                     std::io::ErrorKind::PermissionDenied => {
                         "permission denied: run as root, or as a user of the group docker".into()

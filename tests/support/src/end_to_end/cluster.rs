@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     /// Starts a program without waiting for it. It has a user's defaults, except for those that
-    /// tests cannot share. `docs/design/testing.md` lists them.
+    /// tests cannot share. `design/testing.md` lists them.
     #[track_caller]
     pub fn begin(&mut self, mut command: Command, arguments: &[&str]) {
         assert!(self.process.is_none(), "the cluster is already running");

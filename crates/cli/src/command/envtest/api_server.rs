@@ -1,5 +1,4 @@
 //! The substitute for kube-apiserver: an in-memory cluster configured by kube-apiserver's flags.
-//! `docs/reference/testing.md` lists them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -120,7 +120,7 @@ impl Settings {
             .async_stack_size(stack_bytes + HOST_STACK_BYTES)
             .async_stack_zeroing(true);
         // The default collector depends on the features that an embedder's build enables.
-        // `docs/reference/guests.md` explains this choice.
+        // The copying one would free cycles, but leave a guest only half of its memory.
         config.collector(Collector::DeferredReferenceCounting);
         config
     }
