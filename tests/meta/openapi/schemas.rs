@@ -270,7 +270,7 @@ impl Schemas {
         if let Type::Array(array) = of {
             return json!({"type": "array", "items": self.schema(file, &array.elem)});
         }
-        if let Some(item) = argument_of("Vec", of) {
+        if let Some(item) = argument_of("Vec", of).or_else(|| argument_of("BTreeSet", of)) {
             return json!({"type": "array", "items": self.schema(file, item)});
         }
         if let Some(value) = argument_of("BTreeMap", of) {
@@ -278,7 +278,7 @@ impl Schemas {
         }
         let path = path_of(of);
         match last_name(path).as_str() {
-            "String" => json!({"type": "string"}),
+            "String" | "Uid" => json!({"type": "string"}),
             "SystemTime" => json!({"type": "string", "format": "date-time"}),
             "Ipv4Addr" => json!({"type": "string", "format": "ipv4"}),
             "Value" => json!({}),
