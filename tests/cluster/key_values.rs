@@ -144,6 +144,8 @@ async fn accounts_have_their_own_buckets_which_are_deleted_with_the_namespace() 
     cluster.apply(&namespace).await.unwrap();
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "till", "namespace": "shop"}});
     cluster.apply(&account.to_string()).await.unwrap();
+    let second = account.to_string().replace("till", "clerk");
+    cluster.apply(&second).await.unwrap();
     let till = Caller {
         cluster: &cluster,
         namespace: "shop",
@@ -152,7 +154,7 @@ async fn accounts_have_their_own_buckets_which_are_deleted_with_the_namespace() 
     let other = Caller {
         cluster: &cluster,
         namespace: "shop",
-        account: "default",
+        account: "clerk",
     };
     assert_eq!(
         till.call("sells", &nodes[0], "stock set apples 7").await,
