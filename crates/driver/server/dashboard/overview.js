@@ -7,8 +7,6 @@ import { JUDGED, href, kinds } from './kinds.js';
 import { limited } from './list.js';
 import { pending } from './live.js';
 
-/** The length of the longest problem that serves as the headline, in characters. */
-const HEADLINE_MAX = 60;
 const TROUBLE_MAX = 6;
 const MACHINES_MAX = 24;
 const VOLUMES_MAX = 8;
@@ -37,10 +35,9 @@ export function overviewPage(scope, namespace) {
       hosts.length > 0 && `Its address is ${hosts.join(' or ')}.`,
       backups?.lastComplete && `The last complete backup is ${age(backups.lastComplete)} old.`,
     ];
-    const title = headline(status, pods, unhealthy);
     return [
-      h('div.hero', {}, h('h1', {}, title), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
-      problems.some(({ message }) => message !== title) && section('Needs attention', h('ul.card.problems', {}, problems.map(problem))),
+      h('div.hero', {}, h('h1', {}, headline(status, pods, unhealthy)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
+      problems.length > 0 && section('Needs attention', h('ul.card.problems', {}, problems.map(problem))),
       unhealthy.length > 0 && section('Pods that are not healthy', trouble(pods, unhealthy, status.value?.pods?.unhealthy ?? [])),
       failing.length > 0 && section('Failing objects', failures(failing)),
       (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),
@@ -54,8 +51,7 @@ export function overviewPage(scope, namespace) {
 /** The verdict is the server's. Only a cluster that needs no attention is described from its pods. */
 function headline(status, pods, unhealthy) {
   if (status.error) return 'The status cannot be read.';
-  const [first] = status.value?.problems ?? [];
-  if (first) return first.message.length <= HEADLINE_MAX ? first.message : 'The cluster needs attention.';
+  if (status.value?.problems?.length) return 'The cluster needs attention.';
   if (!status.isLoaded || !pods.isLoaded || pods.error) return 'Overview';
   if (unhealthy.length) return `${count(unhealthy.length, 'pod')} ${unhealthy.length === 1 ? 'is' : 'are'} not ready.`;
   return pods.rows.length ? 'All pods are ready.' : 'No pod runs here.';
