@@ -84,6 +84,8 @@ fn restic(cluster: &Cluster, repository: &str, arguments: &str) -> String {
     restic.env("RESTIC_PASSWORD", keys.lines().nth(1).unwrap());
     restic.args([
         "--no-cache",
+        // Otherwise restic prints that it waits, ahead of its result.
+        "--quiet",
         "--retry-lock=1m",
         "--repo",
         &format!("nas/{repository}"),
