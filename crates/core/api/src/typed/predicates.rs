@@ -97,6 +97,11 @@ impl<'a> Node<'a> {
         self.ready().is_true()
     }
 
+    /// Whether the node has been silent for its whole grace period.
+    pub fn is_lost(self) -> bool {
+        self.ready().status() == "Unknown"
+    }
+
     /// Whether the node has begun an orderly stop, and has neither timed out nor started again.
     pub fn is_stopping(self) -> bool {
         self.ready().reason() == crate::well_known::NODE_STOPPING

@@ -31,7 +31,7 @@ impl PodEnd {
     /// `node` is the pod's Node. It does not exist any more if the owner has removed its machine.
     pub fn of(pod: Pod<'_>, node: Node<'_>) -> Self {
         let disruption = pod.status().conditions().of_type(DISRUPTION_TARGET);
-        let is_lost = node.ready().status() == "Unknown";
+        let is_lost = node.is_lost();
         if disruption.reason() == VOLUME_FAILOVER {
             Self::Fenced
         } else if pod.is_terminal() || pod.spec().node_name().is_empty() {

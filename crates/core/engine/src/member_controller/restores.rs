@@ -152,16 +152,12 @@ impl MemberController for Restores {
             if !leads {
                 return Step::end(Requeue::OnChange);
             }
-            if !is_lost(view, &restore.member) {
+            if !must_take_over(view, &restore) {
                 return later();
             }
             tracing::info!(restore.namespace, restore.member, "taking over a restore");
-            return commit(restore.save(view, |it| {
-                if it.phase.can_fail() {
-                    it.fail(Failure::Step(format!("the member {} is away", it.member)));
-                }
-                it.member.clone_from(&self.member);
-            }));
+            let failure = Failure::Step(format!("the member {} is away", restore.member));
+            return commit(restore.save(view, |it| it.take_over(&self.member, failure)));
         }
         let plan = restore.plan(view);
         let run = Run {
@@ -340,13 +336,17 @@ pub fn describe_progress(view: &View, restore: &Restore) -> Option<String> {
     }
 }
 
-/// Whether a member's machine is away, or no longer belongs to the cluster.
-fn is_lost(view: &View, member: &str) -> bool {
+/// Whether the leader takes the place of the member that works on a restore.
+///
+/// That rolls back a restore which can still fail, so a suspicion, which may be a short dropout, is
+/// enough only for one whose outcome is decided.
+fn must_take_over(view: &View, restore: &Restore) -> bool {
     let members = MemberRecord::all(view);
     let mut staying = members.iter().filter(|it| it.wants != Wants::Removed);
-    let node = view.typed::<Value>(&ObjectKey::new(NODES, "", member));
-    !staying.any(|it| it.name == member)
-        || node.is_some_and(|node| !Node(&node).is_ready() || Node(&node).is_suspect())
+    let node = view.typed::<Value>(&ObjectKey::new(NODES, "", &restore.member));
+    let is_away =
+        |node: Node<'_>| node.is_lost() || (node.is_suspect() && !restore.phase.can_fail());
+    !staying.any(|it| it.name == restore.member) || node.is_some_and(|node| is_away(Node(&node)))
 }
 
 fn save_undo(run: Run<'_>, now: Now) -> Decision {

@@ -1,6 +1,7 @@
 mod backups;
 mod conversion;
 mod images;
+mod restores;
 mod retention;
 mod standby;
 

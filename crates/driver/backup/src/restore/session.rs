@@ -197,10 +197,7 @@ pub(super) fn check_outcome(state: &RestoreState) -> ClusterResult<()> {
         let damage = damage.unwrap_or("an earlier restore had not finished either");
         let undo = restore.undo.as_ref().filter(|_| !state.plan.is_repeated);
         let undo = undo.map_or_default(|name| {
-            format!(
-                ", or restore {name}, which the member {} keeps",
-                restore.member
-            )
+            format!(", or restore {name}, which the member that began the restore keeps")
         });
         return Err(failed(format!(
             "the namespace is half restored, because its old state cannot be brought back ({damage}); repeat the restore with `--existing replace`{undo}. It has failed: {cause}"

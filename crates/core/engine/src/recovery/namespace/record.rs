@@ -186,6 +186,14 @@ impl Restore {
         self.progress = Progress::Untouched;
     }
 
+    /// Lets another member continue. It rolls the restore back, unless that can no longer fail.
+    pub(crate) fn take_over(&mut self, member: &str, failure: Failure) {
+        if self.phase.can_fail() {
+            self.fail(failure);
+        }
+        member.clone_into(&mut self.member);
+    }
+
     pub(crate) fn existing(&self) -> Existing {
         match self.subject {
             Subject::Namespace { existing, .. } => existing,

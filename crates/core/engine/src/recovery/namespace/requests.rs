@@ -89,12 +89,11 @@ impl ChangeRestore {
                     }
                     latest => self.own(latest)?,
                 };
-                Ok(restore.phase.can_fail().then(|| {
-                    restore.save(view, |it| {
-                        it.fail(Failure::Canceled);
-                        // The member that has worked on it may be the reason for the cancellation.
-                        it.member.clone_from(&self.member);
-                    })
+                // The member that has worked on it may be the reason for the cancellation.
+                let is_elsewhere = restore.phase != Phase::Ended && restore.member != self.member;
+                let is_due = restore.phase.can_fail() || is_elsewhere;
+                Ok(is_due.then(|| {
+                    restore.save(view, |it| it.take_over(&self.member, Failure::Canceled))
                 }))
             }
         }
