@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
+use coracle_api::storage::kept::KeptReason;
 use coracle_member_handle::Error;
 use coracle_volume_driver::kept::Kept;
 use coracle_volume_driver::{COPIES_DIRECTORY, claim_of_copy};
@@ -25,6 +26,8 @@ pub struct LocalVolume {
     pub directory: PathBuf,
     /// Whether this is a copy of a replicated volume, of which other members may have more.
     pub is_replicated: bool,
+    /// Whether these are kept files, in whose place the claim has got others.
+    pub is_replaced: bool,
 }
 
 impl fmt::Display for LocalVolume {
@@ -51,12 +54,14 @@ pub fn local_volumes(directory: &Path) -> Result<Vec<LocalVolume>, Error> {
         if name == VOLUMES {
             found.extend(directories(&child)?.into_iter().map(|volume| LocalVolume {
                 claim: claim_of(&volume),
+                is_replaced: is_replaced(&volume),
                 directory: volume,
                 is_replicated: false,
             }));
         } else if name == COPIES_DIRECTORY {
             found.extend(directories(&child)?.into_iter().map(|copy| LocalVolume {
                 claim: claim_of_copy(&copy),
+                is_replaced: is_replaced(&copy),
                 directory: copy,
                 is_replicated: true,
             }));
@@ -66,6 +71,10 @@ pub fn local_volumes(directory: &Path) -> Result<Vec<LocalVolume>, Error> {
     }
     found.sort();
     Ok(found)
+}
+
+fn is_replaced(directory: &Path) -> bool {
+    Kept::at(directory).is_some_and(|kept| kept.files.reason == KeptReason::Replaced)
 }
 
 /// Returns the names of the directories in [`VOLUMES`] of one member's data directory.
@@ -173,6 +182,8 @@ pub fn shell_word(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
+    use coracle_api::storage::kept::KeptFiles;
+
     use super::*;
 
     #[test]
@@ -206,6 +217,25 @@ mod tests {
                 "shop/queue (/volumes/c)"
             ]
         );
+    }
+
+    #[test]
+    fn only_its_record_makes_a_copy_a_replaced_one() {
+        let data = tempfile::tempdir().unwrap();
+        let copies = data.path().join(COPIES_DIRECTORY);
+        fs::create_dir_all(copies.join("a.replaced-1")).unwrap();
+        for (name, reason) in [("b", KeptReason::Deleted), ("c", KeptReason::Replaced)] {
+            let copy = copies.join(name);
+            fs::create_dir(&copy).unwrap();
+            let files = KeptFiles {
+                reason,
+                ..KeptFiles::default()
+            };
+            assert!(Kept::beside(&copy, files).keep_if_room(&copy).unwrap());
+        }
+        let found = local_volumes(data.path()).unwrap();
+        let replaced: Vec<bool> = found.iter().map(|it| it.is_replaced).collect();
+        assert_eq!(replaced, [false, false, true]);
     }
 
     #[test]

@@ -56,13 +56,6 @@ fn describe(file: &DamagedFile) -> String {
     )
 }
 
-/// Whether a restore has given the claim other files. The node then keeps this copy as
-/// `NAME.replaced-ID`.
-fn is_replaced(copy: &LocalVolume) -> bool {
-    let suffix = copy.directory.extension().unwrap_or_default();
-    suffix.as_encoded_bytes().starts_with(b"replaced-")
-}
-
 /// Returns the directory of the claim's only copy in the data directory.
 fn find_copy(export: &VolumeExport) -> Result<PathBuf> {
     let name = export
@@ -83,8 +76,8 @@ fn find_copy(export: &VolumeExport) -> Result<PathBuf> {
         .partition(|volume| volume.is_replicated);
     let is_wanted = |volume: &&LocalVolume| volume.claim.as_ref() == Some(&claim);
     let mut wanted: Vec<&LocalVolume> = copies.iter().filter(is_wanted).collect();
-    if !wanted.iter().copied().all(is_replaced) {
-        wanted.retain(|copy| !is_replaced(copy));
+    if !wanted.iter().all(|copy| copy.is_replaced) {
+        wanted.retain(|copy| !copy.is_replaced);
     }
     match (&wanted[..], local.iter().find(is_wanted)) {
         ([only], _) => Ok(only.directory.clone()),
