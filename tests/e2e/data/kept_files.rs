@@ -307,9 +307,6 @@ fn directories_and_archives_are_restored_with_their_owners_and_modes() {
     assert!(fill().fails().contains("create the claim first"));
     create_claim(&a, "data", "replicated", "a");
     fill().ok();
-    // These are the files of the empty volume.
-    until_kept(&a, "replaced", 1);
-    run(&a, "volume purge --all --yes").ok();
 
     assert!(
         run(&a, "volume restore data --from empty")

@@ -85,6 +85,13 @@ impl Label {
         serde_json::from_slice(&fs::read(directory.join(LABEL)).ok()?).ok()
     }
 
+    /// Whether the closed copy in `directory` has something to bring back: files, or a deleted claim.
+    ///
+    /// An empty copy may only be behind. The others then still keep theirs.
+    fn is_worth_keeping(&self, directory: &Path) -> bool {
+        self.reason == KeptReason::Deleted || !Salvage::is_empty(directory)
+    }
+
     /// Describes the closed copy in `directory`, whose volume `uid` has been deleted.
     fn into_kept(self, directory: &Path, uid: &Uid, now: Timestamp) -> Kept {
         let position = Salvage::last_entry(directory).map(|last| CopyPosition {
@@ -259,7 +266,8 @@ impl CopyFiles {
             // Somebody may have deleted it by hand, or an earlier attempt has failed halfway.
             if path.try_exists()? {
                 let _keeping = self.keeping.lock();
-                let is_kept = match label.filter(|_| call.uid.as_ref() != Some(&name.uid)) {
+                let label = label.filter(|_| call.uid.as_ref() != Some(&name.uid));
+                let is_kept = match label.filter(|it| it.is_worth_keeping(&path)) {
                     Some(label) => label.into_kept(&path, &name.uid, now).keep_if_room(&path)?,
                     None => false,
                 };

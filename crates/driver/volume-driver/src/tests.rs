@@ -9,6 +9,7 @@ use std::fs;
 use std::io::Write as _;
 use std::sync::Arc;
 
+use coracle_api::storage::kept::KeptReason;
 use coracle_engine::member_controller::HistoryPoint;
 use coracle_volume::placement::CopyState;
 use coracle_volume::{FileError, InodeId, OpenError, Volumes as _};
@@ -193,5 +194,23 @@ fn only_a_later_view_of_the_same_cluster_gives_up_the_copy_of_an_absent_volume()
         assert!(!copy.exists());
         let kept = crate::kept::list(copy.parent().unwrap()).unwrap();
         assert_eq!(kept[0].files.claim, "default/data");
+    }
+}
+
+#[test]
+fn the_copy_of_a_replaced_volume_is_kept_only_if_it_has_files() {
+    for has_files in [false, true] {
+        let mut cluster = Cluster::start();
+        cluster.reason = KeptReason::Replaced;
+        let volume = cluster.mount_on(A);
+        if has_files {
+            append(&*volume, create(&*volume), b"monday");
+        }
+        drop(volume);
+        let copy = cluster.copy_directories(A).remove(0);
+        cluster.follow_absent(A, cluster.now());
+        assert!(!copy.exists());
+        let kept = crate::kept::list(copy.parent().unwrap()).unwrap();
+        assert_eq!(kept.len(), usize::from(has_files));
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Revision;
+use coracle_api::storage::kept::KeptReason;
 use coracle_base::Rng;
 use coracle_engine::member_controller::{CopyCall, HistoryPoint, PlacedVolume};
 use coracle_member_handle::clock::Clock;
@@ -43,6 +44,7 @@ pub(super) struct Cluster {
     directory: TempDir,
     limits: Limits,
     pub(super) budgets: [Budgets; 3],
+    pub(super) reason: KeptReason,
 }
 
 fn member(node: usize) -> MemberId {
@@ -70,6 +72,7 @@ impl Cluster {
             directory: tempfile::tempdir().unwrap(),
             limits,
             budgets: Default::default(),
+            reason: KeptReason::Deleted,
         };
         for node in [A, B, C] {
             cluster.start_node(node);
@@ -182,6 +185,7 @@ impl Cluster {
                 placement: self.placement.clone(),
                 capacity: 1 << 30,
                 claim: "default/data".into(),
+                reason: self.reason,
                 members: members.into(),
                 ..PlacedVolume::default()
             }),

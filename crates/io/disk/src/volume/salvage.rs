@@ -10,7 +10,9 @@ use std::path::Path;
 use coracle_base::Timestamp;
 use coracle_raft::{LogEntry, SnapshotMark};
 use coracle_volume::copy::Replay;
-use coracle_volume::{Backend, Block, DamagedFile, FileError, Operation, PAGE_BYTES, Tree};
+use coracle_volume::{
+    Backend, Block, DamagedFile, FileError, InodeId, Operation, PAGE_BYTES, Tree,
+};
 use parking_lot::Mutex;
 
 use super::index::{self, INDEX, Index};
@@ -116,6 +118,12 @@ impl Salvage {
             term: entry.term,
         });
         is_complete.then(|| last.unwrap_or(log.snapshot.mark))
+    }
+
+    /// Returns whether a copy that is not running is known to have no files. A damaged one is not.
+    pub fn is_empty(path: &Path) -> bool {
+        Self::open_intact(path)
+            .is_ok_and(|copy| copy.tree.list(InodeId::ROOT).is_ok_and(|it| it.is_empty()))
     }
 
     /// Returns the losses. It knows a damaged block only once that has been read.
