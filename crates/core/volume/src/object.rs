@@ -150,13 +150,12 @@ impl NodeState {
         if node.metadata().labels().get(WORKER_ROLE).is_some() {
             return None;
         }
-        let conditions = node.status().conditions();
         Some(Self {
             ready: node.is_ready(),
             suspect: node.is_suspect(),
             eligible: is_declared(node.json(), FEATURE_REPLICATED_VOLUMES)
                 && !node.spec().unschedulable()
-                && !conditions.of_type("DiskPressure").is_true(),
+                && !node.has_disk_pressure(),
             leaving: node.metadata().annotations().get(RELEASE_COPIES) == Some("true"),
             copies: 0,
             joined: node.metadata().creation_timestamp(),

@@ -102,6 +102,11 @@ impl<'a> Node<'a> {
         self.ready().status() == "Unknown"
     }
 
+    /// Whether the condition `DiskPressure` is true. Such a node gets no new copy of a volume.
+    pub fn has_disk_pressure(self) -> bool {
+        self.status().conditions().of_type("DiskPressure").is_true()
+    }
+
     /// Whether the node has begun an orderly stop, and has neither timed out nor started again.
     pub fn is_stopping(self) -> bool {
         self.ready().reason() == crate::well_known::NODE_STOPPING

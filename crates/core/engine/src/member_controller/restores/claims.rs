@@ -10,12 +10,12 @@ use coracle_api::storage::{
     self, DATABASE, DIRECTORY, MOVE, MOVE_FAILED, Move, PROVISIONED_BY, REPLACED, REPLICATED_CLASS,
     RESTORE_PENDING, SELECTED_NODE, STAGING_NAMESPACE, STAGING_PREFIX, attribute,
 };
-use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
+use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Method, Object, ObjectKey, Uid};
 use coracle_controllers::volume_users;
 use coracle_store::{Precondition, Transaction, View};
 use coracle_volume::ReplicatedVolume;
-use coracle_volume::placement::{COPIES, NodeState};
+use coracle_volume::placement::{COPIES, CopyState, NodeState, Report};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -87,11 +87,32 @@ fn has_its_copies(view: &View, volume: PersistentVolume<'_>) -> bool {
     };
     let state_of = |name: &str| NodeState::stored(view.object(&ObjectKey::new(NODES, "", name))?);
     let placement = &replicated.placement;
+    // A broken disk is like an absent machine. A full one fails the restore, which frees it again.
+    let is_broken = |report: &Report| report.state == CopyState::Stalled && !report.full;
     let present = placement
         .staying()
-        .filter(|copy| state_of(&copy.node).is_some_and(|it| it.ready && !it.suspect));
+        .filter(|copy| state_of(&copy.node).is_some_and(|it| it.ready && !it.suspect))
+        .filter(|copy| !replicated.reports.get(&copy.node).is_some_and(is_broken));
     let availability = placement.availability(&replicated.observe(state_of));
     availability.survives_a_loss() || (availability.is_available() && present.count() < COPIES)
+}
+
+fn has_disk_pressure(view: &View, node: &str) -> bool {
+    let node = view.typed::<Value>(&ObjectKey::new(NODES, "", node));
+    node.is_some_and(|node| Node(&node).has_disk_pressure())
+}
+
+/// Returns a node whose disk keeps a new volume from getting its files. `writer` is to fill it.
+fn node_without_room<'a>(
+    view: &View,
+    volume: &'a ReplicatedVolume,
+    writer: &'a str,
+) -> Option<&'a str> {
+    if volume.placement.copy_on(writer).is_none() && has_disk_pressure(view, writer) {
+        return Some(writer);
+    }
+    let mut nodes = volume.placement.staying().map(|copy| copy.node.as_str());
+    nodes.find(|node| volume.reports.get(*node).is_some_and(|it| it.full))
 }
 
 /// Fills the new volumes, one after another.
@@ -106,9 +127,16 @@ pub(super) fn stage(run: Run<'_>) -> Decision {
     if run.view.object(&staging_key(filling, run)).is_none() {
         return create_staging_claim(run, filling, failure);
     }
+    let no_room = |node: &str| {
+        format!("{failure}: node {node} has no room for its new files beside the present ones")
+    };
     let unprovisioned = || {
         let node = &filling.node;
-        Decision::Blocked(format!("{failure}: node {node} provides no volume for it"))
+        Decision::Blocked(if has_disk_pressure(run.view, node) {
+            no_room(node)
+        } else {
+            format!("{failure}: node {node} provides no volume for it")
+        })
     };
     let Some(staged) = staged_volume(run, filling) else {
         return unprovisioned();
@@ -118,6 +146,14 @@ pub(super) fn stage(run: Run<'_>) -> Decision {
     let annotations = typed.metadata().annotations();
     if let Some(reason) = annotations.get(MOVE_FAILED) {
         return fail(format!("{failure}: {reason}"));
+    }
+    if let Some(replicated) = ReplicatedVolume::of(typed) {
+        if let Some(node) = node_without_room(run.view, &replicated, &filling.node) {
+            return fail(no_room(node));
+        }
+        if typed.pending_move().is_some() && replicated.epoch_on(&filling.node).is_none() {
+            return unprovisioned();
+        }
     }
     // The node fills the volume, or the other machines get their copies.
     if typed.pending_move().is_some() || !typed.awaits_restore() {

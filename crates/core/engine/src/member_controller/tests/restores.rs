@@ -1,13 +1,17 @@
 //! When the restore of a namespace is rolled back, and by whom.
 
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
+use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
+use coracle_api::storage::{MOVE, Move, REPLICATED_DRIVER, STAGING_NAMESPACE, STAGING_PREFIX};
 use coracle_api::workload::taint::UNREACHABLE;
 use coracle_raft::MemberId;
+use coracle_volume::ReplicatedVolume;
+use coracle_volume::placement::CopyState;
 
 use super::*;
-use crate::recovery::namespace::Existing;
-use crate::recovery::namespace::record::{Failure, Phase, Restore, Subject};
+use crate::recovery::namespace::record::{self, Failure, Phase, Restore, Subject};
 use crate::recovery::namespace::requests::{ChangeRestore, RestoreAction, RestoreRequest};
+use crate::recovery::namespace::{Existing, Filling, Plan};
 
 const NAMESPACE: &str = "shop";
 
@@ -78,6 +82,56 @@ impl Leader {
         self.put_node(name, &json!([{"type": "Ready", "status": ready}]), &taints);
     }
 
+    /// Plans that a node fills the claim `data` from the upload `files`.
+    fn plan_filling(&mut self, node: &str) {
+        let filling = Filling {
+            claim: "data".into(),
+            node: node.into(),
+            part: 0,
+            source: "files".into(),
+            replaces_files: true,
+        };
+        let plan = Plan {
+            claims: vec![filling],
+            ..Plan::default()
+        };
+        self.commit(Transaction {
+            writes: vec![record::put(self.restore().plan_key(), &plan)],
+            ..Transaction::default()
+        });
+    }
+
+    /// Has a restore whose new volume the node `a` is filling, or has filled.
+    fn staging(volume: &ReplicatedVolume, is_filled: bool) -> Self {
+        let mut leader = Self::with_restore("a", Phase::Staging);
+        leader.plan_filling("a");
+        let name = format!("{STAGING_PREFIX}first-0");
+        let claim = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, STAGING_NAMESPACE, &name);
+        let body = json!({"metadata": {"namespace": STAGING_NAMESPACE}});
+        leader.0.put(&claim, body, &[(attribute::VOLUME, "new")]);
+
+        let mut annotations = volume.annotations();
+        if !is_filled {
+            let request = Move {
+                id: "files".into(),
+                to: "a".into(),
+                restores: true,
+                converts: false,
+                force: false,
+            };
+            annotations[MOVE] = json!(request).to_string().into();
+        }
+        let spec = json!({
+            "claimRef": {"namespace": STAGING_NAMESPACE, "name": name},
+            "csi": {"driver": REPLICATED_DRIVER, "volumeHandle": "new"},
+        });
+        let body = json!({"metadata": {"annotations": annotations}, "spec": spec});
+        leader
+            .0
+            .put(&ObjectKey::new(PERSISTENT_VOLUMES, "", "new"), body, &[]);
+        leader
+    }
+
     /// Commits what the controller decides next, and returns the record.
     fn reconcile(&mut self) -> Restore {
         if let Some(output) = self.0.step(Input::Wake).pop() {
@@ -122,4 +176,38 @@ fn a_restore_whose_outcome_is_decided_waits_for_no_absent_member() {
         assert_eq!((after.phase, &*after.member), (phase, "c"));
         assert_eq!(after.failure, None);
     }
+}
+
+fn no_room_on(node: &str) -> Failure {
+    failure(&format!(
+        "cannot restore persistentvolumeclaim/data: node {node} has no room for its new files beside the present ones"
+    ))
+}
+
+#[test]
+fn a_restore_is_rolled_back_if_one_copy_of_a_new_volume_does_not_fit() {
+    let mut volume = ReplicatedVolume::example(&["a", "b", "c"]);
+    assert_eq!(Leader::staging(&volume, false).reconcile().failure, None);
+
+    let report = volume.reports.get_mut("c").unwrap();
+    report.state = CopyState::Stalled;
+    report.full = true;
+    for is_filled in [false, true] {
+        let restore = Leader::staging(&volume, is_filled).reconcile();
+        assert_eq!(restore.failure, Some(no_room_on("c")));
+    }
+}
+
+#[test]
+fn a_restore_is_rolled_back_if_its_node_gets_no_copy_of_a_new_volume() {
+    let volume = ReplicatedVolume::example(&["b", "c"]);
+    let mut leader = Leader::staging(&volume, false);
+    let conditions = ["Ready", "DiskPressure"].map(|it| json!({"type": it, "status": "True"}));
+    leader.put_node("a", &json!(conditions), &json!([]));
+    assert_eq!(leader.reconcile().failure, Some(no_room_on("a")));
+
+    let mut leader = Leader::staging(&volume, false);
+    let found = (0..2_000).find_map(|_| leader.reconcile().failure);
+    let message = "cannot restore persistentvolumeclaim/data: node a provides no volume for it";
+    assert_eq!(found, Some(failure(message)));
 }

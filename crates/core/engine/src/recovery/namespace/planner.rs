@@ -263,7 +263,7 @@ impl<'a> Planner<'a> {
                     self.check_volume(&claim, PersistentVolume(volume), saved.bytes);
                 }
                 let Some(node) = self.choose_node(saved, volume.as_ref()) else {
-                    let obstacle = format!("{claim}: no ready, schedulable node can hold it");
+                    let obstacle = format!("{claim}: no ready, schedulable node has room for it");
                     self.obstacles.insert(obstacle);
                     return;
                 };
@@ -355,6 +355,9 @@ impl<'a> Planner<'a> {
             .map(|it| it.value(None))
             .collect();
         nodes.retain(|node| why_unfit(Node(node), kind).is_none());
+        if kind.replicated_handle().is_some() {
+            nodes.retain(|node| !Node(node).has_disk_pressure());
+        }
         nodes.order_by_key(|node| {
             let is_it = |name: &Option<String>| name.as_deref() == Some(objects::name(node));
             let rank = preferred.iter().position(is_it).unwrap_or(preferred.len());

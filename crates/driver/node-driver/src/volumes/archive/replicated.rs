@@ -292,6 +292,7 @@ fn attributes_of(header: &Header) -> io::Result<SetAttributes> {
 fn failed(error: FileError) -> io::Error {
     match error {
         FileError::Damaged => io::Error::new(io::ErrorKind::InvalidData, error),
+        FileError::Full => io::Error::other("the claim, or the disk of one of its nodes, is full"),
         _ => io::Error::other(error),
     }
 }

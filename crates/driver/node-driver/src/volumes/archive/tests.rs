@@ -240,7 +240,8 @@ fn an_import_that_does_not_fit_or_differs_from_its_original_leaves_the_volume_em
     let mut archive = packed(original.path());
     let small = MemoryVolume::with_capacity(64 << 10);
     let error = import(archive.as_slice(), &small).unwrap_err();
-    assert!(error.to_string().ends_with("the volume is full"), "{error}");
+    let cause = "the claim, or the disk of one of its nodes, is full";
+    assert!(error.to_string().ends_with(cause), "{error}");
     assert_eq!(small.list(InodeId::ROOT), Ok(Vec::new()));
 
     let data = archive.windows(7).position(|bytes| bytes == b"content");
