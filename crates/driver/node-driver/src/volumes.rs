@@ -357,6 +357,18 @@ impl Volumes {
         });
         written.await.map_err(VolumeError::Io)
     }
+
+    /// Removes uploads from this member's node. They need not exist.
+    pub async fn remove_uploads(&self, ids: Vec<String>) -> Result<(), VolumeError> {
+        let root = self.directories(&self.link.node)?.root()?;
+        let removed = blocking(move || {
+            let files = ids.iter().filter_map(|id| upload_file(&root, id).ok());
+            files
+                .filter(|file| file.exists())
+                .try_for_each(|file| remove_durably(&file))
+        });
+        removed.await.map_err(VolumeError::Io)
+    }
 }
 
 fn upload_file(root: &Path, id: &str) -> Result<PathBuf, VolumeError> {

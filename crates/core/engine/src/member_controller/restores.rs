@@ -29,7 +29,7 @@ use serde_json::Value;
 
 use super::{Context, MemberController, Requeue, Step};
 use crate::recovery::namespace::items::{BATCH_BYTES_MAX, BATCH_ROWS_MAX, Item};
-use crate::recovery::namespace::record::{self, Failure, Phase, RESTORES, Restore};
+use crate::recovery::namespace::record::{self, Failure, Phase, RESTORES, Restore, Subject};
 use crate::recovery::namespace::{Contents, Filling, Plan, upload_id};
 use crate::{ClusterRecord, MemberRecord, Wants};
 
@@ -69,6 +69,8 @@ pub enum RestoreCall {
     /// Passes the read barrier, and then does the IO for as long as the precondition holds. It
     /// returns warnings for the user.
     Io(RestoreIo, Precondition),
+    /// Removes the uploads of claims with these IDs from this member's node. They need not exist.
+    RemoveUploads(Vec<String>),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -144,7 +146,7 @@ impl MemberController for Restores {
             .saturating_since(self.standstill(object, now).since);
         if restore.phase == Phase::Ended {
             return match CLIENT_WAIT.checked_sub(idle) {
-                Some(left) if !left.is_zero() => Step::end(Requeue::After(left)),
+                Some(left) if !left.is_zero() => self.remove_uploads(view, &restore, left),
                 _ => commit(removal(view, &restore)),
             };
         }
@@ -210,6 +212,31 @@ impl Restores {
             *standstill = new();
         }
         standstill
+    }
+
+    /// Frees the space of the uploads that a failed restore has left on this member's node. Each
+    /// member does so for itself, so that the rollback waits for none.
+    fn remove_uploads(&self, view: &View, restore: &Restore, expires_in: Duration) -> Next {
+        let plan = restore.plan(view);
+        let mut uploads = match &restore.subject {
+            Subject::Claim { node, source, .. } => vec![(node, source)],
+            Subject::Namespace { .. } => {
+                let fillings = plan.spec.claims.iter();
+                fillings.map(|it| (&it.node, &it.source)).collect()
+            }
+        };
+        uploads.retain(|(node, _)| **node == self.member);
+        if restore.failure.is_none() || uploads.is_empty() {
+            return Step::end(Requeue::After(expires_in));
+        }
+        let ids = uploads.into_iter().map(|(_, id)| id.clone()).collect();
+        Next::call(RestoreCall::RemoveUploads(ids), move |_, _, removed| {
+            if let Err(status) = removed {
+                let error = status.message;
+                tracing::warn!(error, "the uploads of a restore stay until they expire");
+            }
+            Step::end(Requeue::After(expires_in))
+        })
     }
 
     fn carry_out(&mut self, run: Run<'_>, decision: Decision) -> Next {

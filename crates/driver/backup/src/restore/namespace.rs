@@ -117,7 +117,10 @@ impl<'a> NamespaceRestore<'a> {
         Box::pin(async move {
             let session = &self.session;
             let running = async {
-                if let Err(error) = self.upload().await {
+                // A rollback removes the uploads, and its cause says more than their failure.
+                if let Err(error) = self.upload().await
+                    && !session.has_failed().await
+                {
                     let error = because(error, "nothing was restored");
                     return Err(abandon(session, error).await);
                 }

@@ -91,14 +91,25 @@ impl<'a> Session<'a> {
         persistently(|| Box::pin(api.call(ChangeRestore, &parameters, &request))).await
     }
 
-    async fn state(&self, seen: Option<&str>) -> ClusterResult<RestoreState> {
-        let parameters = RestoreStateParameters {
+    fn parameters(&self, seen: Option<&str>) -> RestoreStateParameters {
+        RestoreStateParameters {
             namespace: self.namespace.to_owned(),
             id: self.id.clone(),
             seen: seen.map(str::to_owned),
-        };
+        }
+    }
+
+    async fn state(&self, seen: Option<&str>) -> ClusterResult<RestoreState> {
+        let parameters = self.parameters(seen);
         let api = self.client.api();
         persistently(|| Box::pin(api.call(GetRestore, &parameters, &()))).await
+    }
+
+    /// Whether the cluster says that it has given the restore up.
+    pub(super) async fn has_failed(&self) -> bool {
+        let parameters = self.parameters(None);
+        let state = self.client.api().call(GetRestore, &parameters, &()).await;
+        state.is_ok_and(|it| it.restore.failure.is_some())
     }
 
     /// Reports the progress until the restore has reached a phase, or has ended.

@@ -45,6 +45,8 @@ impl Simulated for Restores {
                     reply.run(world, Ok(Vec::new()));
                 });
             }
+            // The simulated uploads take no space.
+            RestoreCall::RemoveUploads(_) => reply.run(world, Ok(Vec::new())),
             RestoreCall::Io(io, _) => unreachable!("no scenario restores an image: {io:?}"),
         }
     }

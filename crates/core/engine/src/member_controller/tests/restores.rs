@@ -211,3 +211,17 @@ fn a_restore_is_rolled_back_if_its_node_gets_no_copy_of_a_new_volume() {
     let message = "cannot restore persistentvolumeclaim/data: node a provides no volume for it";
     assert_eq!(found, Some(failure(message)));
 }
+
+#[test]
+fn each_member_removes_its_own_uploads_of_a_failed_restore() {
+    for (node, is_own) in [("a", true), ("b", false)] {
+        let mut leader = Leader::with_restore("c", Phase::Ended);
+        leader.plan_filling(node);
+        let cancel = |it: &mut Restore| it.failure = Some(Failure::Canceled);
+        leader.commit(leader.restore().save(&leader.view(), cancel));
+        let job = leader.0.step(Input::Wake).pop().map(|it| it.job);
+        let removes =
+            matches!(job, Some(Job::Call(RestoreCall::RemoveUploads(ids))) if ids == ["files"]);
+        assert_eq!(removes, is_own);
+    }
+}

@@ -45,6 +45,10 @@ async fn carry_out(server: &HttpServer, call: RestoreCall) -> Outcome {
             let failure = reply.await.into_response().failure();
             failure.map_or_else(|| Ok(Vec::new()), Err)
         }
+        RestoreCall::RemoveUploads(ids) => {
+            let removed = server.api.volumes().remove_uploads(ids).await;
+            removed.map(|()| Vec::new()).map_err(Status::internal)
+        }
         RestoreCall::Io(io, during) => {
             server.replica.read().await?;
             tokio::select! {
