@@ -260,6 +260,7 @@ impl Restores {
                 (call, then, failure)
             }
         };
+        let deletes = matches!(&call, RestoreCall::Request(it, _) if it.method == Method::Delete);
         let unchanged = run.restore.unchanged(run.view);
         Next::call(call, move |this, Context { view, .. }, result| {
             let restore = Restore::find(view, &namespace).filter(|_| unchanged.holds_in(view));
@@ -275,6 +276,8 @@ impl Restores {
             match result {
                 // A request gets here only if it had nothing to write.
                 Ok(warnings) => commit(record::with_warnings(then, warnings)),
+                // Somebody else has been faster.
+                Err(status) if deletes && status.code == 404 => commit(then),
                 Err(status) => this.after_failure(run, &status, &failure, then),
             }
         })

@@ -1,7 +1,7 @@
 //! When the restore of a namespace is rolled back, and by whom.
 
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
-use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PODS};
 use coracle_api::storage::{MOVE, Move, REPLICATED_DRIVER, STAGING_NAMESPACE, STAGING_PREFIX};
 use coracle_api::workload::taint::UNREACHABLE;
 use coracle_raft::MemberId;
@@ -91,12 +91,15 @@ impl Leader {
             source: "files".into(),
             replaces_files: true,
         };
-        let plan = Plan {
+        self.put_plan(&Plan {
             claims: vec![filling],
             ..Plan::default()
-        };
+        });
+    }
+
+    fn put_plan(&mut self, plan: &Plan) {
         self.commit(Transaction {
-            writes: vec![record::put(self.restore().plan_key(), &plan)],
+            writes: vec![record::put(self.restore().plan_key(), plan)],
             ..Transaction::default()
         });
     }
@@ -224,4 +227,29 @@ fn each_member_removes_its_own_uploads_of_a_failed_restore() {
             matches!(job, Some(Job::Call(RestoreCall::RemoveUploads(ids))) if ids == ["files"]);
         assert_eq!(removes, is_own);
     }
+}
+
+#[test]
+fn a_pod_that_is_gone_before_its_deletion_does_not_fail_the_restore() {
+    let mut leader = Leader::with_restore("a", Phase::Stopping);
+    let pod = json!({"metadata": {"uid": "pod"}});
+    leader
+        .0
+        .put(&ObjectKey::new(PODS, NAMESPACE, "web"), pod, &[]);
+    leader.put_plan(&Plan {
+        pods: ["pod".into()].into(),
+        ..Plan::default()
+    });
+    let deletion = leader.0.call(Input::Wake);
+    assert!(matches!(deletion, RestoreCall::Request(it, _) if it.method == Method::Delete));
+
+    let gone = Err(Status::failure(404, None, "not found"));
+    let next = leader
+        .0
+        .call(Input::CallFinished(Restore::key(NAMESPACE), gone));
+    let RestoreCall::Commit(transaction) = next else {
+        panic!("no transaction: {next:?}")
+    };
+    leader.commit(transaction);
+    assert_eq!(leader.restore().phase, Phase::Stopping);
 }
