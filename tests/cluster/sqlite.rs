@@ -109,11 +109,15 @@ async fn a_canary_gets_no_database_until_it_says_whose_data_it_wants() {
 
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_workloads_that_open_the_first_database_together_one_is_refused() {
-    let cluster = builder().start().await.unwrap();
-    let names = ["shop", "migration"];
-    for name in names {
-        deploy(&cluster, name, json!({})).await;
+async fn of_the_workloads_that_open_the_first_database_together_only_one_gets_it() {
+    let cluster = builder().members(3).start().await.unwrap();
+    // Two of them share a member.
+    let names = ["shop", "canary", "migration"];
+    for (name, node) in names
+        .into_iter()
+        .zip(["coracle-1", "coracle-1", "coracle-2"])
+    {
+        deploy(&cluster, name, json!({"spec": {"nodeName": node}})).await;
     }
     let responses = join_all(names.map(|name| sql(&cluster, name, "SELECT 1"))).await;
     let served = responses.iter().filter(|response| *response == "1");

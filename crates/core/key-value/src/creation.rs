@@ -2,7 +2,8 @@
 //!
 //! A bucket exists only as its keys, but a workload must not lose the right to its bucket by
 //! deleting the last one. So each bucket name has a record of the scopes that have used it. Two pods
-//! that both write the namespace's first key also conflict on that record.
+//! that both write the namespace's first key also conflict on that record, and two that both create
+//! its first database conflict on another.
 
 use coracle_api::Object;
 use coracle_api::resources::{KEY_VALUE_RECORDS as RECORDS, KEY_VALUES};
@@ -10,9 +11,11 @@ use coracle_controllers::scope::Owner;
 use coracle_runtime::{KeyValueCall, KeyValueError};
 use coracle_store::{Precondition, Transaction, View};
 
-use crate::{Bucket, below, other, value_of};
+use crate::{Bucket, DEFAULT_BUCKET, below, other, value_of};
 
 const RECORD_KEY: &str = "buckets";
+/// The key of the one record for all databases of a namespace.
+const DATABASES_KEY: &str = "databases";
 /// The maximum number of records in a namespace, because a guest can open any name.
 const RECORDS_MAX: usize = 1024;
 /// The maximum number of buckets in a record. A Job may have a new name every time.
@@ -20,6 +23,24 @@ const RECORDED_MAX: usize = 64;
 
 pub(crate) fn is_record(row: &Object) -> bool {
     row.key().name.split('/').next() == Some(RECORDS)
+}
+
+/// Returns what must commit together with a database's claim that may be created only because
+/// `view` has no other. Claims have different names, so they would not conflict by themselves.
+pub fn record_first_database(view: &View, namespace: &str) -> Transaction {
+    let record = Bucket {
+        namespace: namespace.to_owned(),
+        account: RECORDS.to_owned(),
+        name: DEFAULT_BUCKET.to_owned(),
+        is_implied: false,
+    };
+    // Only a new value gives the record a new revision.
+    let value = view.revision().0.to_string();
+    Transaction {
+        preconditions: vec![Precondition::unchanged(view, record.row(DATABASES_KEY))],
+        writes: vec![record.put(DATABASES_KEY, value.as_bytes())],
+        ..Transaction::default()
+    }
 }
 
 impl Bucket {

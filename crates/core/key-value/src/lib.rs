@@ -28,6 +28,7 @@ use coracle_store::{DeferredOp, Precondition, Transaction, View, Write};
 use serde_json::json;
 
 pub use coracle_controllers::scope::{DATABASE_ORIGIN, DATABASE_PREFIX, Owner, scope_of};
+pub use creation::record_first_database;
 pub use write::{WriteKeys, Writer};
 
 /// The maximum length of a key, in bytes.

@@ -621,6 +621,18 @@ fn of_two_first_writes_to_different_buckets_only_one_commits() {
 }
 
 #[test]
+fn of_two_first_databases_from_one_view_only_one_commits() {
+    let mut world = World::new();
+    // The second round finds the record of the first.
+    for _ in 0..2 {
+        let record = record_first_database(&world.store.view(), "shop");
+        world.apply(record.clone()).unwrap();
+        assert!(world.apply(record).unwrap_err().is_conflict());
+    }
+    assert!(buckets(&world.store.view(), "shop").is_empty());
+}
+
+#[test]
 fn a_workload_that_deletes_its_last_key_keeps_its_bucket() {
     let mut world = World::new();
     // An earlier version gave each workload a bucket.

@@ -6,9 +6,9 @@ use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS}
 use coracle_api::storage::{CLAIM_PROTECTION, DATABASE, REPLICATED_CLASS};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Method, Object, ObjectKey, Request, Revision, Uid, UserInfo};
-use coracle_key_value::{Bucket, DATABASE_ORIGIN, DATABASE_PREFIX, Owner};
+use coracle_key_value::{Bucket, DATABASE_ORIGIN, DATABASE_PREFIX, Owner, record_first_database};
 use coracle_runtime::{DatabaseError, KeyValueError};
-use coracle_store::View;
+use coracle_store::{Transaction, View};
 use coracle_volume::ReplicatedVolume;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
@@ -37,6 +37,14 @@ struct Origin {
     label: String,
     /// Whether the caller is about to fill the database, so that no pod would start empty.
     is_imported: bool,
+}
+
+/// How a claim is created.
+pub(crate) struct Creation {
+    /// It passes admission, so quotas apply.
+    pub(crate) request: Request,
+    /// What must commit together with the request, if the claim may only be the first of its label.
+    pub(crate) along: Option<Transaction>,
 }
 
 /// Why a claim has no writer.
@@ -215,14 +223,15 @@ impl Claim {
         })
     }
 
-    /// Returns the request that creates the claim. It passes admission, so quotas apply.
-    pub(crate) fn creation(&self, view: &View) -> Result<Request, DatabaseError> {
+    /// Decides whether and how the claim is created.
+    pub(crate) fn creation(&self, view: &View) -> Result<Creation, DatabaseError> {
         let origin = self.origin.as_ref().ok_or(DatabaseError::NoSuchDatabase)?;
         let Origin { owner, label, .. } = origin;
         let namespace = &*self.key.namespace;
         if !origin.is_imported {
             origin.check_may_start_empty(view, namespace)?;
         }
+        let must_be_first = !origin.is_imported && !owner.is_chosen;
         let owner_id = digest(&format!("{}/{}", owner.account, owner.scope));
         let siblings = view
             .list(&PERSISTENT_VOLUME_CLAIMS, Some(namespace))
@@ -255,7 +264,10 @@ impl Claim {
         });
         let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims");
         let user = UserInfo::admin("system:coracle:databases");
-        Ok(Request::new(Method::Post, path, user).json(claim))
+        Ok(Creation {
+            request: Request::new(Method::Post, path, user).json(claim),
+            along: must_be_first.then(|| record_first_database(view, namespace)),
+        })
     }
 }
 

@@ -23,7 +23,7 @@ use coracle_runtime::{
     ByteStream, DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, Footprint,
     OpenError, StreamDriver,
 };
-use coracle_store::View;
+use coracle_store::{Transaction, View};
 use coracle_volume::Volumes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -51,8 +51,9 @@ pub trait Member: Debug + Send + Sync {
     /// Waits until [`Self::state`] has every acknowledged write.
     fn catch_up(&self) -> BoxFuture<'_, Result<(), Status>>;
 
-    /// Serves a request to the Kubernetes API.
-    fn request(&self, request: Request) -> BoxFuture<'_, Response>;
+    /// Serves a request to the Kubernetes API. Its write commits together with `along`, or the
+    /// response is 409.
+    fn request(&self, request: Request, along: Option<Transaction>) -> BoxFuture<'_, Response>;
 
     fn is_worker(&self) -> bool;
 

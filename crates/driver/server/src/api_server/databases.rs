@@ -8,6 +8,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Status, UserInfo};
+use coracle_engine::Requester;
 use coracle_node_driver::node::Nodes;
 use coracle_peers::Network;
 use coracle_raft::MemberId;
@@ -21,7 +22,7 @@ use coracle_runtime::{
 };
 pub(crate) use coracle_sqlite::Claim;
 use coracle_sqlite::{Connection, Gateway, Member, Migration, Peer, VirtualTime, Volumes};
-use coracle_store::View;
+use coracle_store::{Transaction, View};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
@@ -288,8 +289,15 @@ impl Member for ApiServer {
         Box::pin(self.replica.read())
     }
 
-    fn request(&self, request: Request) -> BoxFuture<'_, Response> {
-        self.respond(request)
+    fn request(&self, request: Request, along: Option<Transaction>) -> BoxFuture<'_, Response> {
+        let Some(along) = along else {
+            return self.respond(request);
+        };
+        let requester = Requester::With(Arc::new(along));
+        Box::pin(async move {
+            let reply = self.answer_from(self, request, requester, None, None, None);
+            reply.await.into_response()
+        })
     }
 
     fn is_worker(&self) -> bool {

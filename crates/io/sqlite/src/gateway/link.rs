@@ -14,7 +14,7 @@ use super::direct::Direct;
 use super::limits::granted_disk;
 use super::pool::{Reusable, Stream, Transport};
 use super::{Gateway, Member};
-use crate::claim::{Claim, NoWriter};
+use crate::claim::{Claim, Creation, NoWriter};
 use crate::engine::STATEMENT_TIMEOUT;
 use crate::protocol::{Channel, Frame, Open, REPLY_BYTES_MAX, Reply, Request, Settings, Target};
 use crate::tracker::{RETRY, unexpected_reply};
@@ -389,8 +389,8 @@ async fn find_route(
             if gateway.writer_of(&view, &claim) != Err(NoWriter::Missing) {
                 return Err(Setback::Temporary(reason));
             }
-            let creation = claim.creation(&view)?;
-            let failure = member.request(creation).await.failure();
+            let Creation { request, along } = claim.creation(&view)?;
+            let failure = member.request(request, along).await.failure();
             if let Some(status) = failure.filter(|status| !status.is(Reason::AlreadyExists)) {
                 let reason = format!("cannot create its claim {name}: {}", status.message);
                 return Err(
