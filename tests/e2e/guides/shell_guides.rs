@@ -34,13 +34,14 @@ pub(super) const NAMES: [&str; 4] = ["desk", "laptop", "kitchen", "visitor"];
 /// The last machine is only a client.
 pub(super) const VISITOR: usize = 3;
 /// A reader repeats these commands until the cluster has done its work.
-const REPEATED: [&str; 13] = [
+const REPEATED: [&str; 14] = [
     DEV,
     "coracle image list",
     "coracle logs",
     "coracle members",
     "coracle status",
     "coracle volume list",
+    "grep -v key-value-scope",
     "grep -x",
     "coracle why",
     "curl http",
@@ -200,7 +201,7 @@ fn steps(block: &str) -> Vec<(usize, &str, String)> {
 }
 
 /// Follows a guide. `files` are what its reader has brought along.
-fn follow(machines: &Machines, guide: &str, files: &[(&str, &[u8])]) {
+pub(super) fn follow(machines: &Machines, guide: &str, files: &[(&str, &[u8])]) {
     for (name, bytes) in files {
         fs::write(machines.homes[0].path(name), bytes).expect("a file is written");
     }
@@ -223,8 +224,7 @@ pub(super) fn follow_on(machines: &Machines, guide: &str) {
                 if has_stopped { Ok(()) } else { Err(output) }
             });
         }
-        let file = block.strip_prefix("yaml\n");
-        if let Some(file) = file.or_else(|| block.strip_prefix("rust\n")) {
+        if let Some(("json" | "rust" | "yaml", file)) = block.split_once('\n') {
             machines.homes[0].write(
                 prose.rsplit('`').nth(1).expect("the text names the file"),
                 file,
