@@ -12,6 +12,7 @@ mod failure;
 mod machine;
 mod members;
 mod observation;
+mod releases;
 mod repair;
 mod session;
 mod stats;
@@ -243,6 +244,7 @@ fn run_sequence(shared: &Shared, steps: &[Step]) -> Result<(), Counterexample> {
             session.take(*step)?;
         }
         session.repair()?;
+        session.check_shop()?;
         session.open_scheduled_backups()
     };
     let Err(failure) = run() else {

@@ -1,4 +1,5 @@
-//! Turns a step into commands. Those about members are in `members.rs`.
+//! Turns a step into commands. Those about members are in `members.rs`, and those about the shop in
+//! `releases.rs`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -47,9 +48,13 @@ impl Session<'_> {
             Action::Remove | Action::RotateKey | Action::CopyDirectory | Action::LateDisk => {
                 self.members()
             }
-            // The first four wait for as long as one of their nodes is off, and the others need a
+            // The first eight wait for as long as one of their nodes is off, and the others need a
             // majority after they have stopped a member.
-            Action::Convert
+            Action::Canary
+            | Action::Job
+            | Action::RenameShop
+            | Action::RunAgain
+            | Action::Convert
             | Action::Move
             | Action::RestoreClaim
             | Action::RestoreNamespace
@@ -79,6 +84,9 @@ impl Session<'_> {
             | Action::DeleteNamespace
             | Action::Scale
             | Action::Rollout => return self.change_application(step, machine),
+            Action::Canary | Action::Job | Action::RenameShop | Action::RunAgain => {
+                self.release(step, machine)?
+            }
             Action::Convert | Action::Move => return self.change_local_claim(step, machine),
             Action::RestoreClaim | Action::RestoreNamespace | Action::RestoreCluster => {
                 return self.restore(step, machine);

@@ -1,6 +1,7 @@
 //! An application: its manifest, its client, and the rows that it has acknowledged.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
@@ -37,6 +38,27 @@ pub(super) struct Listing {
     pub(super) rows: Rows,
     /// Those of the rows that are only in memory.
     pub(super) unsaved: Rows,
+}
+
+impl Listing {
+    /// Sends a request to a ledger, which messages call `name`.
+    pub(super) fn fetch(name: impl Display, address: &str, path: &str) -> Result<Self> {
+        let subject = format!("{name} at {address}{path}");
+        let response = http_get(address, path)
+            .map_err(|error| Kind::Stuck.because(format!("{subject} fails: {error:?}")))?;
+        let damaged = || Kind::LostRows.because(format!("{subject} answers {response:?}"));
+        let (_, body) = response.split_once("\r\n\r\n").ok_or_else(damaged)?;
+        let mut listing = Self::default();
+        for line in body.lines() {
+            let unsaved = line.strip_suffix(" unsaved");
+            let row = unsaved.unwrap_or(line).parse().map_err(|_| damaged())?;
+            listing.rows.insert(row);
+            if unsaved.is_some() {
+                listing.unsaved.insert(row);
+            }
+        }
+        Ok(listing)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -134,21 +156,7 @@ impl Application {
 
     fn request(&self, machine: Ipv4Addr, path: &str) -> Result<Listing> {
         let address = format!("{machine}:{}", self.node_port());
-        let subject = format!("{} at {address}{path}", self.storage);
-        let response = http_get(&address, path)
-            .map_err(|error| Kind::Stuck.because(format!("{subject} fails: {error:?}")))?;
-        let damaged = || Kind::LostRows.because(format!("{subject} answers {response:?}"));
-        let (_, body) = response.split_once("\r\n\r\n").ok_or_else(damaged)?;
-        let mut listing = Listing::default();
-        for line in body.lines() {
-            let unsaved = line.strip_suffix(" unsaved");
-            let row = unsaved.unwrap_or(line).parse().map_err(|_| damaged())?;
-            listing.rows.insert(row);
-            if unsaved.is_some() {
-                listing.unsaved.insert(row);
-            }
-        }
-        Ok(listing)
+        Listing::fetch(self.storage, &address, path)
     }
 
     fn containers(&self, images: &Images) -> Vec<Value> {

@@ -21,6 +21,8 @@ pub(super) enum Kind {
     FalseHealth,
     /// A command exited with 0, but did not do what it was asked to.
     FalseSuccess,
+    /// A repeated `coracle run` has changed a setting that it does not name, or not the one it does.
+    WrongSettings,
     /// A backup that is called complete cannot be restored, or its files are not from one instant.
     BadBackup,
     /// A member founded a new cluster where it has had data.
@@ -44,9 +46,11 @@ impl Kind {
         match self {
             Self::LostRows => OUTDATED_READS_MAX,
             Self::NoWayBack | Self::FalseHealth | Self::Stuck => TIMEOUT,
-            Self::FalseSuccess | Self::BadBackup | Self::StartedEmpty | Self::MemberFailed => {
-                Duration::ZERO
-            }
+            Self::FalseSuccess
+            | Self::WrongSettings
+            | Self::BadBackup
+            | Self::StartedEmpty
+            | Self::MemberFailed => Duration::ZERO,
         }
     }
 }

@@ -361,6 +361,8 @@ impl Session<'_> {
             self.require(machine, &line)?;
         }
         self.applications = backup.applications;
+        // The backup may be older than the shop, so the next release begins another one.
+        self.shop = None;
         self.searched.clear();
         self.start(machine);
         // The backup has their objects, but their files may be on a machine that has left.

@@ -12,6 +12,7 @@ use super::application::{Application, Images};
 use super::backups::SCHEDULED;
 use super::failure::{Kind, Result, TIMEOUT};
 use super::machine::{Machine, Process};
+use super::releases::Shop;
 use super::stats::{Outcome, Stats};
 use super::step::{Disturbance, Step, Storage, choose};
 
@@ -59,6 +60,10 @@ pub(super) struct Session<'a> {
     pub(super) directory: PathBuf,
     pub(super) machines: [Machine; MACHINES.len()],
     pub(super) applications: [Application; Storage::ALL.len()],
+    /// `None` until a step needs it.
+    pub(super) shop: Option<Shop>,
+    /// How many node ports all shops have taken.
+    pub(super) ports_taken: u16,
     /// The latest backup.
     pub(super) backup: Option<Backup>,
     /// The files that the owner has already searched for rows, as options of `volume restore`.
@@ -78,6 +83,8 @@ impl<'a> Session<'a> {
             directory: directory.to_owned(),
             machines: MACHINES.map(|name| Machine::new(name, directory, &shared.program)),
             applications: Storage::ALL.map(Application::new),
+            shop: None,
+            ports_taken: 0,
             backup: None,
             searched: BTreeSet::new(),
             is_in_doubt: false,

@@ -33,6 +33,14 @@ pub(super) enum Action {
     Scale,
     /// Replace the pod
     Rollout,
+    /// Run a second Deployment beside the shop, with or without its scope
+    Canary,
+    /// Run a Job beside the shop, with or without its scope
+    Job,
+    /// Replace the shop's Deployment by one of another name, with or without its scope
+    RenameShop,
+    /// Repeat `coracle run` with only one option
+    RunAgain,
     /// Stop one member
     Down,
     /// Stop the members one after another
