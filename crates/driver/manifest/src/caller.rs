@@ -207,12 +207,11 @@ impl Caller {
         Some((explanation.verdict, explanation.cause))
     }
 
-    /// Returns the unhealthy objects of a namespace that the user may list, or `None` if the
-    /// request fails.
-    pub(crate) async fn verdicts(&self, namespace: &str) -> Option<Verdicts> {
+    /// Returns the unhealthy objects of a namespace that the user may list.
+    pub(crate) async fn verdicts(&self, namespace: &str) -> Result<Verdicts, Status> {
         let namespace = namespace.to_owned();
         let scope = StatusParameters { namespace };
-        self.client().call(ListVerdicts, &scope, &()).await.ok()
+        self.client().call(ListVerdicts, &scope, &()).await
     }
 
     /// Explains why a wait does not believe an object's status. `coracle why` would call such an

@@ -29,7 +29,14 @@ const JUDGED: [GroupResource; 8] = [
     PERSISTENT_VOLUME_CLAIMS,
 ];
 
+/// An item whose verdict the member is too busy to give for now.
+struct Unchecked {
+    position: usize,
+    message: String,
+}
+
 /// Waits briefly until no applied object is failing, and records the cause on each that still is.
+/// For verdicts that are unavailable, it waits as long as `limit` allows.
 pub(super) async fn until_none(
     caller: &Caller,
     items: &mut [Item<'_>],
@@ -38,28 +45,35 @@ pub(super) async fn until_none(
 ) -> Result<(), Interrupted> {
     let deadline = Instant::now() + GRACE.min(limit.left());
     loop {
-        let causes = find(caller, items, stage).await;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let paused = if causes.is_empty() || left.is_zero() {
-            None
-        } else {
-            let pause = caller
-                .observer
-                .until(LOOK_INTERVAL.min(left), |_| None::<()>);
-            pause.await.err()
+        let found = find(caller, items, stage).await;
+        let (left, mut outcome) = match found {
+            Ok(_) => (deadline.saturating_duration_since(Instant::now()), Ok(())),
+            Err(_) => (limit.left(), Err(Interrupted::Timeout)),
         };
-        if paused == Some(Interrupted::Timeout) {
-            continue;
+        let causes = found.unwrap_or_else(|Unchecked { position, message }| {
+            let cause = format!("The member cannot check whether it works: {message}");
+            BTreeMap::from([(position, cause)])
+        });
+        if !causes.is_empty() && !left.is_zero() {
+            let pause = LOOK_INTERVAL.min(left);
+            outcome = caller.observer.until(pause, |_| None::<()>).await;
+            if outcome == Err(Interrupted::Timeout) {
+                continue;
+            }
         }
         for (position, cause) in causes {
             items[position].applied.unready = Some(one_line(&cause));
         }
-        return paused.map_or(Ok(()), Err);
+        return outcome;
     }
 }
 
 /// Returns the causes of the failing items, by their positions.
-async fn find(caller: &Caller, items: &[Item<'_>], stage: Stage) -> BTreeMap<usize, String> {
+async fn find(
+    caller: &Caller,
+    items: &[Item<'_>],
+    stage: Stage,
+) -> Result<BTreeMap<usize, String>, Unchecked> {
     let mut by_namespace = BTreeMap::new();
     let mut causes = BTreeMap::new();
     let mut claims_left = FAILURES_MAX;
@@ -72,7 +86,14 @@ async fn find(caller: &Caller, items: &[Item<'_>], stage: Stage) -> BTreeMap<usi
         }
         let found = if key.resource != PERSISTENT_VOLUME_CLAIMS {
             if !by_namespace.contains_key(&key.namespace) {
-                by_namespace.insert(&key.namespace, caller.verdicts(&key.namespace).await);
+                let verdicts = match caller.verdicts(&key.namespace).await {
+                    Err(status) if matches!(status.code, 429 | 503 | 504) => {
+                        let message = status.message;
+                        return Err(Unchecked { position, message });
+                    }
+                    verdicts => verdicts.ok(),
+                };
+                by_namespace.insert(&key.namespace, verdicts);
             }
             let mut unhealthy = by_namespace[&key.namespace].iter().flat_map(|it| &it.items);
             let found = unhealthy.find(|it| it.uid == *uid);
@@ -88,7 +109,7 @@ async fn find(caller: &Caller, items: &[Item<'_>], stage: Stage) -> BTreeMap<usi
             causes.insert(position, cause);
         }
     }
-    causes
+    Ok(causes)
 }
 
 fn is_judged(key: &ObjectKey, stage: Stage) -> bool {
