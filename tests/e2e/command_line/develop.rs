@@ -27,6 +27,7 @@ tests! {
     a_version_that_panics_after_bind_does_not_replace_the_working_one: [WasmTargets],
     an_image_that_is_imported_again_rolls_out_and_an_internal_service_has_no_node_port: [],
     dev_applies_migrations_before_the_first_version_and_when_one_is_added: [],
+    dev_builds_the_sources_that_are_beside_its_migrations: [],
     dev_cleans_up_when_its_terminal_closes: [],
     dev_watches_a_file_that_is_built_elsewhere: [],
     only_its_own_namespace_uses_lists_or_removes_an_uploaded_image: [],
@@ -401,6 +402,19 @@ fn dev_applies_migrations_before_the_first_version_and_when_one_is_added() {
         fs::rename(cluster.path("price.sql"), added).expect("it is moved");
         until_contains("Applied 2_price.sql", || dev.output());
     }
+}
+
+fn dev_builds_the_sources_that_are_beside_its_migrations() {
+    let cluster = Cluster::up();
+    fs::create_dir(cluster.path("project")).expect("a directory is created");
+    cluster.write("project/1_items.sql", "CREATE TABLE items (name)");
+    fs::write(cluster.path("project/source"), web(1)).expect("it is written");
+    let mut options = vec!["--build", "cp source web.wasm", "--file", "web.wasm"];
+    options.extend(["--migrations", "."].into_iter().chain(WEB.split(' ')));
+    let dev = Dev::in_project(&cluster, &options);
+
+    dev.edit(web(2));
+    until_contains("express-api v2", || dev.response());
 }
 
 fn dev_cleans_up_when_its_terminal_closes() {

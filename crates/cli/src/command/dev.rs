@@ -128,8 +128,10 @@ impl<'a> Session<'a> {
         let mut built = None;
         loop {
             if built.is_none() {
-                let mut scope = project.scope().await;
-                scope.extend(self.migrations.map(|it| Root::new(it, Role::Asset)));
+                // The project's own roles come later and win, so that its sources stay sources.
+                let mut scope =
+                    Vec::from_iter(self.migrations.map(|it| Root::new(it, Role::Asset)));
+                scope.extend(project.scope().await);
                 sources.watch(scope)?;
                 let outcome = project.build().await;
                 built = outcome
