@@ -9,13 +9,9 @@ use coracle_routes::table::GetBackupKey;
 use crate::args::BackupKey;
 use crate::connection::{self, Connection};
 
-/// Returns the contents of the cluster's key file, or `None` if the member is too old to have one.
-pub(crate) async fn fetch_key(connection: &Connection) -> Result<Option<String>> {
-    let response = connection.call_unchecked(GetBackupKey, &(), &()).await?;
-    if response.status() == 404 {
-        return Ok(None);
-    }
-    Ok(Some(connection::decode::<GetBackupKey>(response)?.contents))
+/// Returns the contents of the cluster's key file.
+pub(crate) async fn fetch_key(connection: &Connection) -> Result<String> {
+    Ok(connection.call(GetBackupKey, &(), &()).await?.contents)
 }
 
 pub(crate) fn backup_key(key: &BackupKey) -> Result<coracle::BackupKey> {
@@ -36,7 +32,7 @@ pub(crate) async fn backup_key_on(
 ) -> Result<coracle::BackupKey> {
     let mut key = backup_key(key)?;
     if let coracle::BackupKey::Known(known) = &mut key {
-        known.extend(fetch_key(connection).await?);
+        known.push(fetch_key(connection).await?);
     }
     Ok(key)
 }

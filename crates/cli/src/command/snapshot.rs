@@ -84,7 +84,7 @@ async fn save(
     let connection = connection::connect(selector).await?;
     let fetched = match passphrase {
         Some(_) => None,
-        None => fetch_key(&connection).await?,
+        None => Some(fetch_key(&connection).await?),
     };
     let key = match &passphrase {
         Some(passphrase) => coracle::BackupKey::Passphrase(passphrase.clone()),
@@ -149,20 +149,14 @@ async fn download(
         .with_context(|| format!("the backup is saved to {destination}, but it cannot be verified"))
 }
 
-/// Keeps a backup from filling the disk of the member's data. An older member names no limit.
+/// Keeps a backup from filling the disk of the member's data.
 async fn room_at(connection: &Connection, destination: Destination<'_>) -> Result<Room> {
-    let response = connection.call_unchecked(GetDiskReserve, &(), &()).await?;
-    if !response.status().is_success() {
-        return Ok(Room::default());
-    }
+    let reserve = connection.call(GetDiskReserve, &(), &()).await?;
     let place = match destination {
         Destination::File(file) => std::path::absolute(file)?.with_file_name(""),
         Destination::Stdout => "/dev/stdout".into(),
     };
-    Ok(Room::at(
-        &place,
-        connection::decode::<GetDiskReserve>(response)?,
-    ))
+    Ok(Room::at(&place, reserve))
 }
 
 /// Stores the key on this machine, which may outlive the members, and returns its path.
