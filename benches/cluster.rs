@@ -7,8 +7,7 @@
 //! network (or network-proxy, network-dns, network-services), containers (or containers-start,
 //! containers-many, containers-tunnel), wasm (or wasm-files, wasm-hostile, wasm-from-zero), plugins (or
 //! plugins-new, plugins-reused, plugins-echo, plugins-deploy, plugins-failover, plugins-restart),
-//! library (or library-start, library-objects, library-network, library-functions, library-logs,
-//! library-stores, library-plugins, library-calls),
+//! library (or library-stores, library-calls),
 //! mounts (or mounts-handover, mounts-untar, mounts-pgbench); all of them without an argument.
 //!
 //! The part containers-neighbors measures a given binary against Docker Compose, and runs only when
