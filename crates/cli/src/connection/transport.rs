@@ -44,11 +44,9 @@ enum SendError {
 }
 
 /// The innermost error, because the outer ones only name layers of the client.
-fn root_cause(mut error: &dyn Error) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
+fn root_cause(error: &dyn Error) -> String {
+    let innermost = coracle_base::causes(error).last();
+    innermost.map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 fn unreachable(error: &dyn Error) -> coracle::Error {

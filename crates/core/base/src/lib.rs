@@ -5,6 +5,7 @@
 //! number generator. A [`Now`] is always passed in, and an [`Rng`] always has a seed.
 
 mod backoff;
+mod causes;
 mod collections;
 mod delay_queue;
 mod panic;
@@ -15,6 +16,7 @@ mod token_bucket;
 pub mod wire;
 
 pub use backoff::Backoff;
+pub use causes::{causes, with_causes};
 pub use collections::{Collect, LookupMap, OrderBy};
 pub use delay_queue::DelayQueue;
 pub use panic::{Panic, caught};

@@ -37,6 +37,7 @@ mod save;
 pub mod schedule;
 mod unserved;
 
+pub use coracle_base::with_causes;
 pub use directory::{ScheduledBackup, has_scheduled_backups};
 pub use gather::{BackupReport, Saver};
 pub use key::{BackupKey, keep_backup_keys, kept_backup_keys};
@@ -47,10 +48,3 @@ pub use read::{
 pub use restore::cluster::restore_backup;
 pub use room::Room;
 pub use save::BackupStream;
-
-/// Returns an error and its causes on one line.
-pub fn with_causes(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    let causes: Vec<String> = causes.map(ToString::to_string).collect();
-    causes.join(": ")
-}

@@ -254,9 +254,7 @@ impl fmt::Display for Error {
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        let mut sources =
-            std::iter::successors(std::error::Error::source(self), |error| error.source());
-        sources.try_for_each(|source| write!(f, "\n  caused by: {source}"))?;
+        coracle_base::causes(self).try_for_each(|cause| write!(f, "\n  caused by: {cause}"))?;
         write!(f, "\n  (ErrorKind::{:?})", self.kind)
     }
 }

@@ -238,13 +238,11 @@ pub(crate) fn describe(error: &Error) -> String {
         Error::RequestTimeoutError => "Docker Engine did not answer in time".into(),
         other => {
             let mut text = other.to_string();
-            let mut source = std::error::Error::source(other);
-            while let Some(cause) = source {
+            for cause in coracle_base::causes(other) {
                 let cause_text = cause.to_string();
                 if !text.contains(&cause_text) {
                     text = format!("{text}: {cause_text}");
                 }
-                source = cause.source();
             }
             text
         }

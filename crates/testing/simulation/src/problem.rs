@@ -2,10 +2,9 @@
 
 use std::error::Error;
 use std::fmt;
-use std::iter::successors;
 use std::time::Duration;
 
-use coracle_base::exact_duration;
+use coracle_base::{causes, exact_duration};
 use coracle_runtime::FaultTarget;
 use coracle_why::line;
 
@@ -92,9 +91,9 @@ fn indented(message: &str) -> String {
 }
 
 pub(crate) fn with_causes(error: &dyn Error) -> String {
-    let chain = successors(Some(error), |&error| error.source());
-    let messages: Vec<String> = chain.map(ToString::to_string).collect();
-    messages.join("\ncaused by: ")
+    causes(error).fold(error.to_string(), |text, cause| {
+        format!("{text}\ncaused by: {cause}")
+    })
 }
 
 impl Problem {

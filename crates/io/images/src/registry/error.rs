@@ -149,14 +149,12 @@ fn brief(text: &str) -> String {
 /// Formats an error and its causes on one line.
 pub(super) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
+    for cause in coracle_base::causes(error) {
         let cause_text = cause.to_string();
         // Some errors already include their cause in their message.
         if !text.ends_with(&cause_text) {
             text = format!("{text}: {cause_text}");
         }
-        source = cause.source();
     }
     text
 }

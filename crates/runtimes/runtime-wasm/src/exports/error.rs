@@ -96,7 +96,7 @@ impl CallError {
     pub(crate) fn of_host(error: &wasmtime::Error) -> Option<Self> {
         let cause = error.downcast_ref::<HostFailure>()?.cause();
         let failure = Self::new(CallErrorKind::Host, "").because(Arc::clone(cause));
-        let chain = std::iter::successors(failure.source(), |error| (*error).source());
+        let chain = coracle_base::causes(&failure);
         let text = Vec::from_iter(chain.map(ToString::to_string)).join(": ");
         Some(Self {
             message: format!("{text:.HOST_MESSAGE_CHARS_MAX$}"),

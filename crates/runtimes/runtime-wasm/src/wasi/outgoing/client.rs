@@ -1,7 +1,6 @@
 //! The HTTP client of one container: it sends requests within the guest's timeouts, and repeats
 //! those that an idle connection has lost.
 
-use std::error::Error as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -217,8 +216,7 @@ impl From<FindError> for Failure {
 }
 
 fn request_error(error: &hyper::Error) -> Error {
-    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-    match causes.find_map(|cause| cause.downcast_ref()) {
+    match coracle_base::causes(error).find_map(|cause| cause.downcast_ref()) {
         // The guest's own body failed.
         Some(Error::HttpRequestBodySize(size)) => Error::HttpRequestBodySize(*size),
         _ => Error::HttpProtocolError,
