@@ -8,9 +8,35 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 pub use self::node::{NodeTerm, RequiredNodes};
+use crate::typed::StringMap;
 
 mod node;
 mod parse;
+
+/// The labels of an object or of a template.
+pub trait Labels {
+    /// The value of a label.
+    fn value_of(&self, key: &str) -> Option<&str>;
+
+    /// Whether the labels match a selector that is a plain map, such as a Service's. Unlike a
+    /// [`LabelSelector`], this allocates nothing.
+    fn has_all<T: AsRef<str>>(&self, selector: impl IntoIterator<Item = (T, T)>) -> bool {
+        let mut wanted = selector.into_iter();
+        wanted.all(|(key, value)| self.value_of(key.as_ref()) == Some(value.as_ref()))
+    }
+}
+
+impl Labels for BTreeMap<String, String> {
+    fn value_of(&self, key: &str) -> Option<&str> {
+        self.get(key).map(String::as_str)
+    }
+}
+
+impl Labels for StringMap<'_> {
+    fn value_of(&self, key: &str) -> Option<&str> {
+        self.get(key)
+    }
+}
 
 /// An invalid selector, with the message for the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

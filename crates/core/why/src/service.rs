@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, SERVICES};
+use coracle_api::selector::Labels as _;
 use coracle_api::typed::{
     Container, EndpointSlice, Event, Pod, SERVICE_NAME_LABEL, Service, ServicePort, Workload,
 };
@@ -103,9 +104,7 @@ fn without_pods(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
     let selector = service.spec().selector();
     let is_selected = |deployment: &Value| {
         let labels = Workload(deployment).spec().template().metadata().labels();
-        selector
-            .entries()
-            .all(|(key, value)| labels.get(key) == Some(value))
+        labels.has_all(selector.entries())
     };
     // A connection to a headless Service does not wake a Deployment that has scaled to zero.
     if !service.is_headless() {

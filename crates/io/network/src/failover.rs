@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
 use coracle_api::resources::{DEPLOYMENTS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS};
+use coracle_api::selector::Labels as _;
 use coracle_api::storage::claims_of;
 use coracle_api::typed::{Node, Workload};
 use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
@@ -47,10 +48,7 @@ pub(crate) struct Selection<'a> {
 
 impl Selection<'_> {
     fn contains(self, pod: &Object) -> bool {
-        let labels = &pod.metadata().labels;
-        let mut wanted = self.selector.iter();
-        *pod.key().namespace == *self.namespace
-            && wanted.all(|(name, value)| labels.get(name) == Some(value))
+        *pod.key().namespace == *self.namespace && pod.metadata().labels.has_all(self.selector)
     }
 
     /// Returns the pods that have not ended, including those that are being deleted.
@@ -66,10 +64,9 @@ impl Selection<'_> {
             view.decode::<Value>(workload).is_some_and(|value| {
                 let spec = Workload(&value).spec();
                 let labels = spec.template().metadata().labels();
-                let mut wanted = self.selector.iter();
                 spec.replicas() != Some(0)
                     && !workload.is_terminating()
-                    && wanted.all(|(name, value)| labels.get(name) == Some(value.as_str()))
+                    && labels.has_all(self.selector)
             })
         };
         [DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS]

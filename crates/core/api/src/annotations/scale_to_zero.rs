@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::selector::Labels as _;
+use crate::typed::StringMap;
 use crate::{Object, ObjectKey, Uid};
 
 /// The controller's name in Events, in managed fields and as a user.
@@ -102,16 +104,12 @@ impl Scaled {
     /// Whether a Service in the same namespace selects the Deployment's pods. A headless Service
     /// does not count, because its clients connect to the pods directly.
     pub fn is_behind(&self, service: &Value) -> bool {
-        let selector = service["spec"]["selector"]
-            .as_object()
-            .filter(|selector| !selector.is_empty());
-        selector.is_some_and(|selector| {
-            selector
-                .iter()
-                .all(|(name, value)| self.pod_labels[name] == *value)
-        }) && service["spec"]["clusterIP"]
-            .as_str()
-            .is_some_and(|address| address.parse::<IpAddr>().is_ok())
+        let selector = StringMap(&service["spec"]["selector"]);
+        !selector.is_empty()
+            && StringMap(&self.pod_labels).has_all(selector.entries())
+            && service["spec"]["clusterIP"]
+                .as_str()
+                .is_some_and(|address| address.parse::<IpAddr>().is_ok())
     }
 
     /// Returns the JSON patch that sets the replicas. The patch fails if the spec or the

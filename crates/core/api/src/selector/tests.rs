@@ -10,6 +10,20 @@ fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 #[test]
+fn a_plain_map_selects_the_labels_that_have_all_of_its_entries() {
+    let stored = labels(&[("app", "web"), ("size", "5")]);
+    let template = serde_json::json!({"app": "web", "size": "5"});
+    for (selector, expected) in [
+        (labels(&[("app", "web")]), true),
+        (labels(&[("app", "web"), ("size", "6")]), false),
+        (labels(&[("tier", "")]), false),
+    ] {
+        assert_eq!(stored.has_all(&selector), expected, "{selector:?}");
+        assert_eq!(StringMap(&template).has_all(&selector), expected);
+    }
+}
+
+#[test]
 fn label_selectors_match_like_in_kubernetes() {
     let web = labels(&[("app", "web"), ("size", "5")]);
     for (text, expected) in [

@@ -12,6 +12,7 @@ use crate::LabelSelector;
 use crate::annotations::UNFINISHED_RESTORE;
 use crate::annotations::compose::ALL_PORTS;
 use crate::cluster::settings::FEATURE_FAST_FAILOVER;
+use crate::selector::Labels as _;
 use crate::workload::pod;
 use crate::workload::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
 
@@ -358,8 +359,7 @@ impl Service<'_> {
     /// Whether the Service's selector matches a pod or a pod template of its namespace.
     pub fn selects(self, pod: Pod<'_>) -> bool {
         let labels = pod.metadata().labels();
-        let mut wanted = self.spec().selector().entries();
-        self.pod_selector().is_some() && wanted.all(|(key, value)| labels.get(key) == Some(value))
+        self.pod_selector().is_some() && labels.has_all(self.spec().selector().entries())
     }
 
     /// The ports at which clients outside the cluster connect: the node ports, or the Service's own

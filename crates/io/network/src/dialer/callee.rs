@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{DEPLOYMENTS, NODES, PODS, REPLICA_SETS, SERVICES, STATEFUL_SETS};
+use coracle_api::selector::Labels as _;
 use coracle_api::{Object, ObjectKey, Uid, typed};
 use coracle_runtime::OpenError;
 use coracle_store::View;
@@ -193,11 +194,7 @@ fn service_outlook(plane: &DataPlane, view: &View, key: &ObjectKey) -> Outlook {
     let Some(selector) = service.as_ref().and_then(|it| it.spec.selector.as_ref()) else {
         return Outlook::Failing;
     };
-    let is_selected = |pod: &&Arc<Object>| {
-        let labels = &pod.metadata().labels;
-        let mut wanted = selector.iter();
-        wanted.all(|(name, value)| labels.get(name) == Some(value))
-    };
+    let is_selected = |pod: &&Arc<Object>| pod.metadata().labels.has_all(selector);
     let pods = view.list(&PODS, Some(&key.namespace)).filter(is_selected);
     best_outlook(plane, view, pods).unwrap_or(Outlook::NoPods)
 }

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NAMESPACES, SERVICES};
+use coracle_api::selector::Labels as _;
 use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_api::well_known::HEADLESS_LABEL;
 use coracle_api::{Object, ObjectKey};
@@ -81,8 +82,8 @@ pub(super) fn answer_in_project(
 ) -> Option<Answer> {
     let named = service_named(view, pod, &text_of(question))?;
     let found = dialer::service(view, named.key())?;
-    let mut selector = found.spec.selector.as_ref()?.iter();
-    let is_own = selector.all(|(label, value)| pod.metadata().labels.get(label) == Some(value));
+    let selector = found.spec.selector.as_ref()?;
+    let is_own = pod.metadata().labels.has_all(selector);
     // Programs such as Kafka listen on their own name, and no pod can bind a cluster IP.
     if is_own && found.address().is_some() && kind == RecordType::A {
         return Some(Answer::of(host(question, kind, pod_address)));
