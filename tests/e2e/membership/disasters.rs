@@ -233,8 +233,6 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     a.delete("pod/photos-0");
     photos.until_served(&a, &[]);
     // The worker runs its pod for the majority, and never confirms an end to the laptop.
-    laptop.run(&["cordon", "shed"]).ok();
-    laptop.run(&["delete", "pod", "photos-0", "--force"]).ok();
     laptop.coracle(&["members", "remove", "shed", "--yes"]).ok();
     eventually("the worker is refused", || {
         Some(shed.output())

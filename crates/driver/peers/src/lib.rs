@@ -99,6 +99,10 @@ pub struct MemberReport {
     /// Whether a member on another machine has begun to stop.
     #[serde(default)]
     pub is_stopping: bool,
+    /// The incarnation of the state of a member on another machine. A worker's can change while it
+    /// is connected, so that of its handshake may be outdated.
+    #[serde(default)]
+    pub incarnation: Option<String>,
 }
 
 impl Peers {
@@ -214,6 +218,7 @@ impl Peers {
             lan: None,
             neighbors: self.network.get().map(|network| network.neighbors()),
             is_stopping: false,
+            incarnation: None,
         })
     }
 

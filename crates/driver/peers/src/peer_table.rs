@@ -31,6 +31,11 @@ impl SharedPeerTable {
         read(&self.peer_table.read())
     }
 
+    /// See [`PeerTable::incarnation`].
+    pub fn incarnation(&self) -> Option<String> {
+        self.read(|peer_table| peer_table.incarnation().map(str::to_owned))
+    }
+
     /// Changes the peer table, and wakes the tasks in [`Self::until`].
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut PeerTable) -> T) -> T {
         let result = change(&mut self.peer_table.write());

@@ -94,6 +94,7 @@ async fn answer(
                 lan: server.api.lan_report(),
                 neighbors: Some(network.neighbors()),
                 is_stopping: server.life_cycle.is_stopping(),
+                incarnation: network.peer_table.incarnation(),
             }))
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),

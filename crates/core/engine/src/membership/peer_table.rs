@@ -111,6 +111,11 @@ impl PeerTable {
         self.set_group(self.full_members().collect());
     }
 
+    /// The incarnation of this member's state, if it has one.
+    pub fn incarnation(&self) -> Option<&str> {
+        self.incarnation.as_deref()
+    }
+
     fn set_incarnation(&mut self, view: &View) {
         self.incarnation = has_state(view).then(|| ClusterRecord::of(view).incarnation);
     }

@@ -294,7 +294,8 @@ pub(crate) fn completion(view: &View, member: &MemberRecord) -> Result<Transacti
 /// Removes a member, or begins its departure.
 #[derive(Debug)]
 pub struct Remove {
-    /// The members that do not answer. If this one is among them, nothing is waited for.
+    /// The members that do not answer, or that a recovery has left in another cluster. If this one
+    /// is among them, nothing is waited for.
     pub silent: Vec<MemberId>,
     /// Whether to go on despite the [losses](RemovalRisks::losses) that are known now.
     pub accepts_losses: bool,

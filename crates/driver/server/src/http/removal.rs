@@ -8,13 +8,14 @@ use coracle_engine::member_controller::KeptVersion;
 use coracle_engine::membership::removal::{Departure, RemovalRisks, Remove};
 use coracle_engine::membership::role_change::{ChangeRole, current_member};
 use coracle_engine::worker::secrets_of;
-use coracle_engine::{MemberRecord, Wants};
+use coracle_engine::{ClusterRecord, MemberRecord, Wants};
 use coracle_peers::removal::until_node_is_deleted;
 use coracle_raft::MemberId;
 use coracle_routes::types::{MemberParameters, Removal, RemovalForecast, RemovalParameters};
 use coracle_store::View;
+use futures_util::future::join_all;
 
-use super::admin::{self, named_member};
+use super::admin::named_member;
 use super::{HttpServer, kept};
 use crate::admit;
 
@@ -34,10 +35,18 @@ pub(super) async fn forecast(
     })
 }
 
+/// Returns the members from which this cluster will hear nothing. After a recovery, a worker that
+/// has stayed with the other cluster still answers, but confirms the end of no pod here.
 async fn silent_members(server: &HttpServer) -> Vec<MemberId> {
-    let members = admin::members(server).await.members.into_iter();
-    let silent = members.filter(|member| !member.is_running());
-    silent.map(|member| MemberId(member.id)).collect()
+    let own = &ClusterRecord::of(&server.replica.view()).incarnation;
+    let probe = |id| async move {
+        let report = server.api.peers.report(id).await;
+        let takes_part = report.is_some_and(|it| it.incarnation.is_none_or(|named| named == *own));
+        (!takes_part).then_some(id)
+    };
+    let records = server.api.member_records();
+    let probes: Vec<_> = records.iter().map(|record| probe(record.id)).collect();
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 async fn kept_files(server: &HttpServer, member: &MemberRecord) -> Result<Vec<String>, Status> {
