@@ -1,16 +1,23 @@
 //! Tests of the connections between members, without a control loop.
 
+use std::net::SocketAddr;
+
 use coracle_credentials::tls::{CertificateAuthority, new_key};
 use coracle_disk::DataDirectory;
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::link::Traffic;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
 
+use super::outbound::RETRY;
 use super::*;
-use crate::Peers;
+use crate::credentials::{BULK, PATH, VOLUMES};
+use crate::paths::Path;
 use crate::snapshot::Incoming;
 use crate::volume_links::{LinkHandler, VolumeLinks};
+use crate::{Peers, frame};
 
 /// A member's network endpoint, without a control loop.
 struct TestMember {

@@ -179,7 +179,7 @@ impl Run<'_> {
 
     /// Some removed members ask nobody who could tell them: one that has no entry, one that lacks the
     /// entry that added it, and a learner whose voters are all gone. Their driver dials the other
-    /// members, and passes their refusal on (`peers/src/network.rs`). The member must then exit by
+    /// members, and passes their refusal on (`peers/src/network/outbound.rs`). The member must then exit by
     /// itself.
     fn refuse_removed_dialers(&mut self) {
         let Some(leader) = self.c.leader_of(Side::All) else {
