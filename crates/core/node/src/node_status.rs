@@ -2,36 +2,35 @@
 //!
 //! A heartbeat is a [`crate::Output::Heartbeat`], not a write. The agent writes only transitions.
 
+mod events;
 mod followed;
+mod object;
+mod registration;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use coracle_api::annotations::interfaces::{self, IMAGE_IMPORTS, ImageImports};
 use coracle_api::cluster::images::{CONTAINER_IMAGES, PullOutcome};
-use coracle_api::cluster::settings::FEATURE_FAST_FAILOVER;
-use coracle_api::events::{EventRecord, EventType};
+use coracle_api::events::EventType;
 use coracle_api::phrases::CONTAINERS_FAIL;
-use coracle_api::resources::NODES;
-use coracle_api::storage::{FEATURE_FUSE_VOLUMES, FEATURE_REPLICATED_VOLUMES};
 use coracle_api::typed::{Condition, Node, READY};
-use coracle_api::well_known::{
-    ARCH_LABEL, CONTAINER_RUNTIME_UNHEALTHY, FUSE_CONDITION, HOST_OS_LABEL, HOSTNAME_LABEL,
-    MEMORY_LIMITS_CONDITION, NODE_SLEEPING, NODE_STOPPING, OS_LABEL,
-};
-use coracle_api::workload::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
-use coracle_api::{
-    Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo,
-};
+use coracle_api::well_known::CONTAINER_RUNTIME_UNHEALTHY;
+use coracle_api::{Method, Object, Request, Response, Revision, UserInfo};
 use coracle_base::{Backoff, Collect as _, Instant, Timestamp};
 use coracle_runtime::{
     ImageError, ImageInfo, PullId, RuntimeError, RuntimeKind, canonical_image_name,
 };
 use serde_json::{Value, json};
 
+pub(crate) use self::events::warn;
+use self::events::{event, record};
+pub(crate) use self::object::labels;
+use self::object::{stale_labels, status};
+use self::registration::Registration;
 use crate::admission::is_extended;
 use crate::context::{Context, Purpose};
-use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo, reasons};
+use crate::{RuntimeFeature, reasons};
 
 /// The initial and maximum backoff between attempts to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
@@ -98,18 +97,6 @@ const PRESSURES: [(&str, [ConditionText; 2]); 3] = [
         ],
     ),
 ];
-
-/// The progress of the Node's registration.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Registration {
-    /// The Node needs to be created.
-    #[default]
-    Missing,
-    /// The Node already exists, and its labels and annotations need updating.
-    Found,
-    /// The Node is registered.
-    Done,
-}
 
 /// The part of the agent that maintains the Node object.
 #[derive(Debug)]
@@ -469,56 +456,6 @@ impl NodeReport {
         }
     }
 
-    fn register(&mut self, context: &mut Context<'_>) {
-        let config = &context.shared.config;
-        let (network, prefix) = config.pod_range;
-        let range = format!("{network}/{prefix}");
-        let mut node = json!({
-            "kind": "Node",
-            "apiVersion": "v1",
-            "metadata": metadata(config),
-            "spec": {"podCIDR": range, "podCIDRs": [range]},
-            "status": status(config, false, self, context.now.wall),
-        });
-        if !config.taints.is_empty() {
-            node["spec"]["taints"] = json!(config.taints);
-        }
-        let request =
-            Request::new(Method::Post, "/api/v1/nodes", UserInfo::node(&config.name)).json(node);
-        context.request(Purpose::RegisterNode, request);
-        self.in_flight = Some(Sent::Creation);
-    }
-
-    fn update_labels(&mut self, context: &mut Context<'_>) {
-        let config = &context.shared.config;
-        let mut metadata = metadata(config);
-        if config.follows_object
-            && let Some(labels) = metadata["labels"].as_object_mut()
-        {
-            labels.retain(|key, _| !context.shared.node_labels.contains_key(key));
-        }
-        // A different binary may have run this node before, with other interfaces and images. A
-        // null in a merge patch deletes the key.
-        for key in stale_labels(context) {
-            metadata["labels"][key] = Value::Null;
-        }
-        for key in [IMAGE_IMPORTS, CONTAINER_IMAGES]
-            .into_iter()
-            .filter(|key| !config.annotations.contains_key(*key))
-        {
-            metadata["annotations"][key] = Value::Null;
-        }
-        let request = Request::new(
-            Method::Patch,
-            format!("/api/v1/nodes/{}", config.name),
-            UserInfo::node(&config.name),
-        )
-        .content_type("application/merge-patch+json")
-        .json(json!({"metadata": metadata}));
-        context.request(Purpose::RegisterNode, request);
-        self.in_flight = Some(Sent::Metadata);
-    }
-
     fn send_status(&mut self, ready: bool, context: &mut Context<'_>) {
         let config = &context.shared.config;
         let mut status = status(config, ready, self, context.now.wall);
@@ -552,29 +489,6 @@ impl NodeReport {
                 (kind, "False", sufficient)
             }
         })
-    }
-
-    fn report_transitions(&self, ready: bool, context: &mut Context<'_>) {
-        let name = context.shared.config.name.clone();
-        let mut emit = |reason: &'static str| {
-            event(
-                context,
-                reason,
-                format!("Node {name} status is now: {reason}"),
-            );
-        };
-        let was = |kind: &str| self.observed.get(kind).map(|(status, _)| status.as_str());
-        for (.., [.., reason]) in self
-            .pressures()
-            .filter(|(kind, status, _)| was(kind) != Some(status))
-        {
-            emit(reason);
-        }
-        match (was(READY) == Some("True"), ready) {
-            (false, true) => emit("NodeReady"),
-            (true, false) => emit("NodeNotReady"),
-            _ => {}
-        }
     }
 
     /// Handles a watch event for a Node.
@@ -756,44 +670,6 @@ impl NodeReport {
     }
 }
 
-/// Records a warning Event about the node.
-pub(crate) fn warn(context: &mut Context<'_>, reason: &'static str, message: String) {
-    record(context, EventType::Warning, reason, message);
-}
-
-fn event(context: &mut Context<'_>, reason: &'static str, message: String) {
-    record(context, EventType::Normal, reason, message);
-}
-
-fn record(context: &mut Context<'_>, event_type: EventType, reason: &'static str, message: String) {
-    let name = context.shared.config.name.as_str();
-    context.out.push(Output::Event(EventRecord {
-        // Like the kubelet, use the node's name as the UID.
-        regarding: ObjectKey::new(NODES, "", name),
-        uid: Some(Uid::from(name)),
-        field_path: None,
-        event_type,
-        reason,
-        message,
-    }));
-}
-
-/// Returns whether the external runtimes are usable, with a message, or `None` if the node has
-/// none.
-fn runtime_health(
-    runtimes: &BTreeMap<RuntimeKind, Result<String, RuntimeError>>,
-) -> Option<(bool, String)> {
-    let first = runtimes.values().next()?;
-    let problem = runtimes.values().find_map(|health| health.as_ref().err());
-    Some(match (problem, first) {
-        (Some(error), _) => (false, error.to_string()),
-        (None, health) => (
-            true,
-            format!("{} can be used", health.as_deref().unwrap_or_default()),
-        ),
-    })
-}
-
 /// Why a ready node is about to fall silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Absence {
@@ -806,185 +682,4 @@ impl Absence {
         let stop = node.is_stopping().then_some(Self::Stop);
         stop.or(node.is_sleeping().then_some(Self::Sleep))
     }
-}
-
-/// Returns the labels that a node registers with.
-pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
-    let mut labels = config.labels.clone();
-    labels.insert(HOSTNAME_LABEL.into(), config.name.clone());
-    labels.insert(ARCH_LABEL.into(), config.architecture.clone());
-    // Helm charts select `linux` to avoid Windows containers. A guest sees the same WASI on every
-    // operating system, so every node claims it.
-    labels.insert(OS_LABEL.into(), "linux".into());
-    if config.operating_system != "linux" {
-        labels.insert(HOST_OS_LABEL.into(), config.operating_system.clone());
-    }
-    labels
-}
-
-/// Returns the Node's labels that advertise an interface that this node does not offer.
-fn stale_labels<'a>(context: &'a Context<'_>) -> impl Iterator<Item = &'a String> {
-    let named = context
-        .shared
-        .node_labels
-        .keys()
-        .filter(|key| key.starts_with(interfaces::LABEL_PREFIX));
-    let config = &context.shared.config;
-    named.filter(|key| !config.follows_object && !config.labels.contains_key(*key))
-}
-
-fn metadata(config: &NodeConfig) -> Value {
-    let mut metadata = json!({"name": config.name, "labels": labels(config)});
-    if !config.annotations.is_empty() {
-        metadata["annotations"] = json!(config.annotations);
-    }
-    metadata
-}
-
-fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp) -> Value {
-    let kibibytes = |bytes: u64| format!("{}Ki", bytes / 1024);
-    let mut capacity = json!({
-        "cpu": Quantity::from_millis(config.capacity.cpu_millis as i64).to_string(),
-        "memory": kibibytes(config.capacity.memory),
-        "pods": config.capacity.pods.to_string(),
-    });
-    for (name, amount) in &config.extended {
-        capacity[name] = json!(amount.to_string());
-    }
-    let mut allocatable = capacity.clone();
-    allocatable["memory"] = json!(kibibytes(config.allocatable("memory")));
-    for name in config.extended.keys() {
-        allocatable[name] = json!(config.allocatable(name).to_string());
-    }
-    for (name, amount) in report
-        .advertised
-        .iter()
-        .filter(|(name, _)| !config.extended.contains_key(*name))
-    {
-        allocatable[name] = amount.clone();
-    }
-    let condition = |kind: &str, status: &str, reason: &str, message: &str| {
-        // `lastTransitionTime` must only change when the status does.
-        let same = report
-            .observed
-            .get(kind)
-            .filter(|(known, _)| known == status);
-        json!({
-            "type": kind,
-            "status": status,
-            "lastHeartbeatTime": now.rfc3339(),
-            "lastTransitionTime": same.map_or(now, |(_, since)| *since).rfc3339(),
-            "reason": reason,
-            "message": message,
-        })
-    };
-    let mut conditions: Vec<Value> = report
-        .pressures()
-        .map(
-            |(kind, status, [reason, message, _])| match report.pressure.get(kind) {
-                Some(cause) => condition(kind, status, reason, &format!("{message} ({cause})")),
-                None => condition(kind, status, reason, message),
-            },
-        )
-        .collect();
-    if let Some((healthy, message)) = runtime_health(&report.runtimes) {
-        let (status, reason) = if healthy {
-            ("False", reasons::CONTAINER_RUNTIME_IS_HEALTHY)
-        } else {
-            ("True", reasons::CONTAINER_RUNTIME_UNHEALTHY)
-        };
-        conditions.push(condition(
-            CONTAINER_RUNTIME_UNHEALTHY,
-            status,
-            reason,
-            &message,
-        ));
-    } else if report.has_obsolete_failure {
-        let kind = CONTAINER_RUNTIME_UNHEALTHY;
-        conditions.push(condition(kind, "True", "Disabled", "containers are off"));
-    }
-    let (reason, message) = match report.absence {
-        Some(Absence::Stop) => (NODE_STOPPING, "node is shutting down"),
-        Some(Absence::Sleep) => (NODE_SLEEPING, "node is going to sleep"),
-        None => ("KubeletReady", "kubelet is posting ready status"),
-    };
-    conditions.extend(report.fuse.as_ref().map(|result| match result {
-        Ok(()) => condition(
-            FUSE_CONDITION,
-            "True",
-            "Available",
-            "containers can mount replicated claims",
-        ),
-        Err(error) => condition(FUSE_CONDITION, "False", "Unavailable", error.message()),
-    }));
-    conditions.extend(report.limits_memory.map(|are_enforced| {
-        let kind = MEMORY_LIMITS_CONDITION;
-        if are_enforced {
-            condition(kind, "True", "Enforced", "containers have their memory limits")
-        } else {
-            let message = "the memory limits of containers are not enforced, because Docker Engine has no memory cgroup";
-            condition(kind, "False", "NotEnforced", message)
-        }
-    }));
-    if !ready {
-        let message = "[container runtime status check may not have completed yet]";
-        conditions.push(condition(READY, "False", "KubeletNotReady", message));
-    } else if !report.is_observed(READY, "True") {
-        conditions.push(condition(READY, "True", reason, message));
-    } else if report.observed_absence != report.absence {
-        // Leave out the status. Repeating `True` could overwrite an `Unknown` that the watch has
-        // not delivered yet.
-        conditions.push(json!({"type": READY, "reason": reason, "message": message}));
-    }
-    let mut status = json!({
-        "capacity": capacity,
-        "allocatable": allocatable,
-        "declaredFeatures": declared_features(config),
-        "conditions": conditions,
-        "addresses": [
-            {"type": "InternalIP", "address": config.address.to_string()},
-            {"type": "Hostname", "address": config.name},
-        ],
-        "daemonEndpoints": {"kubeletEndpoint": {"Port": config.port}},
-        "nodeInfo": {
-            "machineID": config.machine_id,
-            "systemUUID": config.machine_id,
-            "bootID": config.boot_id,
-            "kernelVersion": config.kernel_version,
-            "osImage": config.os_image,
-            "containerRuntimeVersion": config.container_runtime_version,
-            "kubeletVersion": config.kubelet_version,
-            "kubeProxyVersion": "",
-            "operatingSystem": config.operating_system,
-            "architecture": config.architecture,
-        },
-    });
-    // A fake runtime accepts every handler, so its node lists none.
-    if config.runtimes.values().all(|info| info.handlers.is_some()) {
-        let usable = config
-            .runtimes
-            .iter()
-            .filter(|(kind, _)| report.runtimes.get(kind).is_none_or(Result::is_ok));
-        let handlers = usable.flat_map(|(_, info)| info.handlers.iter().flatten());
-        status["runtimeHandlers"] = handlers.map(|name| json!({"name": name})).collect();
-    }
-    status
-}
-
-/// Returns `status.declaredFeatures`, which Kubernetes keeps sorted.
-fn declared_features(config: &NodeConfig) -> Vec<&'static str> {
-    let mounts = |info: &RuntimeInfo| info.features.contains(&RuntimeFeature::ReplicatedVolumes);
-    let containers = config.runtimes.get(&RuntimeKind::Container);
-    let mut features = Vec::new();
-    if config.fast_failover {
-        features.push(FEATURE_FAST_FAILOVER);
-    }
-    if containers.is_some_and(mounts) {
-        features.push(FEATURE_FUSE_VOLUMES);
-    }
-    if config.runtimes.values().any(mounts) {
-        features.push(FEATURE_REPLICATED_VOLUMES);
-    }
-    features.extend([FEATURE_RESIZE_POD, FEATURE_RESIZE_INIT, FEATURE_RESTART_ALL]);
-    features
 }
