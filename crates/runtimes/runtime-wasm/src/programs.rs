@@ -28,14 +28,16 @@ pub(crate) mod derived;
 pub(crate) mod engine;
 mod job;
 mod optimizer;
+mod orphans;
 pub(crate) mod private_pool;
 pub(crate) mod program;
 mod program_cache;
+mod queue;
+mod reload;
 mod saved;
 mod text;
 mod unload;
 
-use std::fmt::Write as _;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,10 +49,7 @@ use coracle_api::cluster::images::is_dev_image;
 use coracle_disk::Sealer;
 use coracle_images::{Image, ImageDetails, ImageStore, is_secret};
 use coracle_os::task::spawn_blocking;
-use coracle_os::watch;
-use coracle_runtime::budget::{
-    Budget, Budgets, Guard, Ledger as _, Owner, Resource, TakeError, limit_with_share,
-};
+use coracle_runtime::budget::{Budget, Budgets, Owner, Resource, TakeError, limit_with_share};
 use parking_lot::Mutex;
 
 use self::derived::Binaries;
@@ -59,21 +58,22 @@ use self::job::Job;
 use self::optimizer::Optimizations;
 use self::program::{Code, Program};
 use self::program_cache::{Delay, Entry, Namespace, ProgramCache};
+use self::queue::{Admission, MEMORY_WAIT, Step, follow_delays};
 use self::unload::Unloader;
 use crate::application::{ApplicationFormat, adapted, routes};
 use crate::compiler::binary::{code_size, has_gc_heap, has_line_numbers, lacks_start};
 use crate::compiler::child::{CancelOnDrop, ChildCompiler, Supervisor};
 use crate::compiler::compiled::Compiled;
-use crate::compiler::error::{CompileError, EngineError, MemoryShortage};
+use crate::compiler::error::{CompileError, EngineError};
 use crate::compiler::footprint::Footprint;
 use crate::compiler::function_cache::FunctionCache;
 use crate::compiler::machine_code::MachineCode;
 use crate::compiler::proposals::Calls;
-use crate::compiler::store::{CodeStore, is_derived};
+use crate::compiler::store::CodeStore;
 use crate::compiler::{binary, machine_code, nesting};
 use crate::cpu::slices::Metering;
 use crate::interfaces::Interfaces;
-use crate::memory::{NodeMemory, Reservation};
+use crate::memory::NodeMemory;
 use crate::offers;
 use crate::options::{Placement, WasmOptions};
 use crate::usage::{UsageObserver, UsedFor};
@@ -89,10 +89,6 @@ const QUICK_FROM: u64 = if cfg!(slow_cranelift) {
 } else {
     LARGE
 };
-/// How long creating a container waits for memory before it fails and the node retries.
-const MEMORY_WAIT: Duration = Duration::from_secs(30);
-/// How long a container waits for a slot before its status names the queue.
-const QUEUE_REPORTED_AFTER: Duration = Duration::from_secs(2);
 /// After a step that needs at least this many bytes, it is worth returning the freed memory to the
 /// system.
 const TRIM_FROM: u64 = 32 << 20;
@@ -132,19 +128,6 @@ pub(crate) struct Compiler {
     last_large: Mutex<Option<(u64, Duration)>>,
 }
 
-/// One step in building a program.
-#[derive(Clone, Copy)]
-struct Step<'a> {
-    queue: &'a Budget,
-    owner: &'a Owner,
-    /// Determines the step's rank in the queue.
-    cost: u64,
-    /// The memory that the step needs, in bytes.
-    memory: u64,
-    /// The delay to report to waiting containers once memory is available.
-    delay: Option<Delay>,
-}
-
 /// A request for a program that has to be built.
 struct Build<'a> {
     image: &'a Image,
@@ -152,12 +135,6 @@ struct Build<'a> {
     owner: &'a Owner,
     entry: &'a Arc<Entry>,
     namespace: &'a Arc<Namespace>,
-}
-
-/// Permission to run a step: a slot and a memory reservation.
-struct Admission {
-    _slot: Guard,
-    memory: Reservation,
 }
 
 /// Builds a program with one of the compilers.
@@ -301,89 +278,9 @@ impl Compiler {
         self.run(admission, inspect).await
     }
 
-    /// Returns a program's code, after loading it if it is an unloaded library. This compiles the
-    /// image only if the saved code has been lost.
-    pub(crate) async fn load(
-        self: &Arc<Self>,
-        program: &Arc<Program>,
-    ) -> Result<Arc<Code>, CompileError> {
-        match program.loaded_code() {
-            Some(code) => Ok(code),
-            // Boxed, so that a call to a loaded library does not reserve space for this future.
-            None => Box::pin(self.reload(program)).await,
-        }
-    }
-
-    async fn reload(self: &Arc<Self>, program: &Arc<Program>) -> Result<Arc<Code>, CompileError> {
-        let _loading = program.loading.lock().await;
-        if let Some(code) = program.loaded_code() {
-            return Ok(code);
-        }
-        let error = match self.unloader.reload(program).await {
-            Ok(code) => return Ok(code),
-            Err(error) => error,
-        };
-        tracing::warn!(
-            digest = program.job.digest,
-            %error,
-            "cannot load the saved code of a library; compiling it again"
-        );
-        let compiled = self.compile_again(Arc::clone(program)).await;
-        compiled.map_err(|compiling| CompileError::Reload {
-            saved: Box::new(error),
-            compiling: Box::new(compiling),
-        })
-    }
-
-    async fn compile_again(
-        self: &Arc<Self>,
-        program: Arc<Program>,
-    ) -> Result<Arc<Code>, CompileError> {
-        let step = Step {
-            queue: self.queue_for(program.job.cost),
-            owner: &program.job.owner,
-            cost: program.job.cost,
-            memory: program.job.footprint.optimized,
-            delay: None,
-        };
-        let admission = self.admit_unobserved(step).await?;
-        let compile = move |this: &Self, supervisor: &Supervisor| {
-            this.switch_to_optimized(&program, 0, supervisor)
-        };
-        self.run(admission, compile).await
-    }
-
     /// Returns the task that unloads idle libraries. It runs until it is dropped.
     pub(crate) fn unload_idle(&self) -> impl Future<Output = ()> + Send + use<> {
         Arc::clone(&self.unloader).run()
-    }
-
-    /// Builds the status message for a container that is waiting for an image of `size` bytes.
-    pub(crate) fn waiting_message(&self, name: &str, size: u64, delay: Delay) -> String {
-        if let Delay::Memory { needed, free } = delay {
-            return format!(
-                "Waiting for memory to compile image {name:?}: {}",
-                MemoryShortage { needed, free }
-            );
-        }
-        if let Delay::Queued { cost } = delay {
-            let queue = self.queue_for(cost).report().describe_queue();
-            return format!("Image {name:?} is waiting for {queue}");
-        }
-        let megabytes = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
-        let mut message = format!(
-            "Compiling image {name:?} ({}) to machine code",
-            megabytes(size)
-        );
-        if let Some((size, took)) = *self.last_large.lock() {
-            let _ = write!(
-                message,
-                "; an image of {} took {:.1} s on this node",
-                megabytes(size),
-                took.as_secs_f64()
-            );
-        }
-        message
     }
 
     /// The interfaces that the node offers beyond core WASI.
@@ -406,61 +303,6 @@ impl Compiler {
     /// Returns whether the code is stored in a state directory.
     pub(crate) fn has_directory(&self) -> bool {
         self.store.own_path().is_some()
-    }
-
-    /// Waits until a step has both its memory and a slot. It never holds one while waiting for the
-    /// other.
-    async fn admit(
-        &self,
-        step: Step<'_>,
-        delay: &watch::Sender<Option<Delay>>,
-    ) -> Result<Admission, CompileError> {
-        let memory = &self.memory.compilations;
-        loop {
-            let on_wait = |free| {
-                delay.send_modify(|delay| {
-                    *delay = Some(Delay::Memory {
-                        needed: step.memory,
-                        free,
-                    });
-                });
-            };
-            memory.wait_for(step.memory, on_wait).await?;
-            delay.send_replace(step.delay);
-            let slot = wait_for_slot(step, delay).await?;
-            // The memory may have been taken while this step was queued. If so, give up the slot
-            // and start over.
-            if let Some(reservation) = memory.try_reserve(step.memory) {
-                return Ok(Admission {
-                    _slot: slot,
-                    memory: reservation,
-                });
-            }
-        }
-    }
-
-    /// Admits a step whose delays no container reports.
-    async fn admit_unobserved(&self, step: Step<'_>) -> Result<Admission, CompileError> {
-        let unobserved = watch::Sender::new(None);
-        self.admit(step, &unobserved).await
-    }
-
-    fn reading_step<'a>(&'a self, image: &Image, owner: &'a Owner) -> Step<'a> {
-        Step {
-            queue: &self.reading,
-            owner,
-            cost: image.size,
-            memory: image.size,
-            delay: None,
-        }
-    }
-
-    fn queue_for(&self, cost: u64) -> &Budget {
-        if cost >= LARGE {
-            &self.large
-        } else {
-            &self.small
-        }
     }
 
     /// Runs an admitted step, which may block. Dropping the future kills its child process.
@@ -818,16 +660,6 @@ impl Compiler {
         self.store.size(digest)
     }
 
-    /// The same for all the code that has outlived its image.
-    pub(crate) fn orphaned_code_size(&self) -> u64 {
-        self.store.orphans_size()
-    }
-
-    /// Removes that code, and returns its size in bytes.
-    pub(crate) fn remove_orphaned_code(&self) -> u64 {
-        self.store.remove_orphans()
-    }
-
     /// Returns an image's details, or `None` if there is no image with this name.
     pub(crate) fn inspect(
         &self,
@@ -845,93 +677,6 @@ impl Compiler {
             routes: routes(&self.formats, &self.images, &details.image).unwrap_or_default(),
             ..details
         }))
-    }
-
-    /// Forgets the programs of images that left the store without notice, because a newer pull
-    /// replaced them.
-    pub(crate) fn forget_orphans(&self) {
-        let cached = self.program_cache.lock().digests();
-        for digest in cached.iter().filter(|digest| self.is_orphan(digest)) {
-            self.forget(digest);
-        }
-        self.store.refresh();
-    }
-
-    /// Forgets the programs with a digest, unless an image still has it. Their code stays in the
-    /// store for as long as it has room.
-    pub(crate) fn forget_if_orphan(&self, digest: &str) {
-        if self.is_orphan(digest) {
-            self.forget(digest);
-            self.store.trim();
-        }
-    }
-
-    /// Frees the disk space of an image's code. Running guests keep theirs, and the next container
-    /// compiles the image again.
-    pub(crate) fn remove_code(&self, digest: &str) {
-        self.forget(digest);
-        self.store.remove(digest);
-    }
-
-    fn is_orphan(&self, digest: &str) -> bool {
-        !is_derived(digest) && !self.images.knows(digest) && !self.optimizations.keeps(digest)
-    }
-
-    fn forget(&self, digest: &str) {
-        self.engines.release_large_pools();
-        self.program_cache.lock().forget(digest);
-    }
-}
-
-/// Waits for a step's slot, and reports a queue that does not move at once.
-async fn wait_for_slot(
-    step: Step<'_>,
-    delay: &watch::Sender<Option<Delay>>,
-) -> Result<Guard, TakeError> {
-    let mut taking = step.queue.take_by_cost(step.owner, 1, step.cost);
-    if !taking.is_waiting() {
-        return taking.await;
-    }
-    if let Ok(slot) = tokio::time::timeout(QUEUE_REPORTED_AFTER, &mut taking).await {
-        return slot;
-    }
-    // Reading is quick, so only a compiler's queue is worth a message.
-    if step.queue.report().resource == READING_SLOTS {
-        return taking.await;
-    }
-    delay.send_replace(Some(Delay::Queued { cost: step.cost }));
-    let slot = taking.await?;
-    delay.send_replace(Some(Delay::Compiling));
-    Ok(slot)
-}
-
-/// Reports each kind of delay when it begins. Returns only if memory is still short after
-/// [`MEMORY_WAIT`].
-async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> MemoryShortage {
-    let mut delays = entry.delay.subscribe();
-    let mut reported = None;
-    let mut deadline = None;
-    loop {
-        let delay = *delays.borrow_and_update();
-        if let Some(delay) = delay {
-            // Compare only the kind, because the amount of free memory changes with every
-            // measurement.
-            let kind = Some(std::mem::discriminant(&delay));
-            if std::mem::replace(&mut reported, kind) != kind {
-                on_delay(delay);
-            }
-        }
-        // The entry holds the sender, so the channel stays open.
-        let changed = delays.changed();
-        if let Some(Delay::Memory { needed, free }) = delay {
-            let deadline =
-                *deadline.get_or_insert_with(|| tokio::time::Instant::now() + MEMORY_WAIT);
-            if tokio::time::timeout_at(deadline, changed).await.is_err() {
-                return MemoryShortage { needed, free };
-            }
-        } else {
-            let _ = changed.await;
-        }
     }
 }
 

@@ -2,6 +2,8 @@ use std::cell::Cell;
 use std::sync::atomic::AtomicU64;
 use std::sync::mpsc;
 
+use coracle_runtime::budget::{Guard, Ledger as _};
+
 use super::*;
 use crate::application::{Application, ApplicationSource};
 use crate::cpu::slices::Slicing;
