@@ -4,144 +4,49 @@
 //! ends with a [`Need`] instead, for which the [`SessionHandle`](super::SessionHandle) waits.
 
 mod attempts;
+mod failure;
+mod results;
+mod supervision;
+mod transfer;
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_runtime::{DatabaseError, SqlCounters, SqlRows, SqlValue};
-use coracle_volume::FileError;
+use coracle_runtime::{DatabaseError, SqlCounters, SqlRows};
 use parking_lot::Mutex;
 use rusqlite::fallible_iterator::FallibleIterator as _;
-use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-use rusqlite::types::{Null, ToSql, ValueRef};
 use rusqlite::{
     Batch, Connection, ErrorCode, InterruptHandle, MAIN_DB, Statement, TransactionState,
-    params_from_iter,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
+pub(super) use self::failure::Failure;
+use self::failure::describe;
+use self::results::Results;
+use self::supervision::{NewVirtualTable, Supervision, limit_virtual_tables, supervise};
+pub(super) use self::supervision::{VIRTUAL_TABLES_MAX, count_virtual_tables};
+use self::transfer::Export;
 use super::brief::{BRIEF_BYTES_MAX, Shape, begins_with, is_one_query, may_be_brief};
 use super::context::Context;
 use super::counters::Counters;
-use super::database::{
-    Database, FORMAT_VERSIONS, FORMAT_WITHOUT_WAL, REPLACED, limit_pages, truncate_wal,
-};
-use super::files::{File, Role};
-use super::import::{Import, ImportError};
-use super::memory::{RECALLED, Reservation, STACK_BYTES_MAX};
-use super::pace::{Lender, Pace, STATEMENT_TIMEOUT};
-use super::policy::{self, Refusal, Verdict};
+use super::database::{Database, REPLACED, limit_pages};
+use super::import::Import;
+use super::memory::Reservation;
+use super::pace::{Lender, Pace};
 use super::queue::Turn;
 use super::readers::Reader;
 use super::temporary::{TemporaryFiles, TemporaryStorage};
 use super::virtual_time::{self, VirtualTime};
 use super::{Client, initialize};
-use crate::protocol::{ImportStep, Parameters, RESULT_BYTES_MAX, Ran, Reply, Request, Settings};
+use crate::protocol::{Parameters, Ran, Reply, Request, Settings};
 
 /// How long a statement waits for the writers before it.
 pub(super) const WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of SQLite's instructions between two checks for cancellation.
 pub(super) const INSTRUCTIONS_PER_CHECK: i32 = 1000;
-/// The maximum number of virtual tables. One can keep another open, and SQLite closes such a chain
-/// by recursion, without an allocation that could fail.
-pub(super) const VIRTUAL_TABLES_MAX: usize = 256;
-/// The bytes in each part of an export.
-const EXPORT_CHUNK_BYTES: usize = 128 << 10;
-
-/// Why a request failed.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
-    #[error(transparent)]
-    Sqlite(#[from] rusqlite::Error),
-    #[error(transparent)]
-    Volume(#[from] FileError),
-    #[error(transparent)]
-    Import(#[from] ImportError),
-    #[error("database is locked: other transactions held it for {} seconds", WRITER_TIMEOUT.as_secs())]
-    Locked,
-    #[error("database is locked: a long transaction prevents the export; try again")]
-    ExportBlocked,
-    #[error(
-        "the result is larger than {0} bytes in memory, so select its rows in parts; a statement with RETURNING has still made its changes"
-    )]
-    ResultTooLarge(usize),
-    #[error(
-        "out of memory: the pod's other statements leave no room for the result; a statement with RETURNING has still made its changes"
-    )]
-    NoRoomForResult,
-    #[error("out of memory: there is no room for the text of the statement")]
-    NoRoomForText,
-    #[error("a call may have only one statement")]
-    MultipleStatements,
-    #[error("the statement has a NUL character")]
-    Nul,
-    #[error("the statement has too many parameters")]
-    Parameters,
-    #[error("a database may have at most {VIRTUAL_TABLES_MAX} virtual tables")]
-    VirtualTables,
-    #[error("the request is not valid in this state of the session")]
-    Unexpected,
-}
-
-/// Whether the current statement creates a virtual table.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum NewVirtualTable {
-    #[default]
-    Unknown,
-    Yes,
-    /// It runs without a count, so it must not create one if SQLite compiles it again.
-    No,
-}
-
-/// What the session shares with the callbacks of its connection.
-#[derive(Debug, Default)]
-struct Supervision {
-    /// Whether the session is running a statement of its own, to which the policy does not apply.
-    is_trusted: bool,
-    refuses_transactions: bool,
-    new_virtual_table: NewVirtualTable,
-    refusal: Option<Refusal>,
-    settings: Settings,
-    may_leave_state: bool,
-    shape: Shape,
-}
-
-impl Supervision {
-    fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
-        self.may_leave_state |= !self.is_trusted && policy::may_leave_state(context);
-        self.shape = self.shape.with(context);
-        let action = &context.action;
-        let verdict = match action {
-            _ if self.is_trusted => Verdict::Allow,
-            AuthAction::Transaction { .. } if self.refuses_transactions => {
-                Verdict::Refuse(Refusal::Transaction)
-            }
-            AuthAction::CreateVtable { .. } if self.new_virtual_table == NewVirtualTable::No => {
-                Verdict::Refuse(Refusal::SchemaChanged)
-            }
-            AuthAction::CreateVtable { .. } => {
-                self.new_virtual_table = NewVirtualTable::Yes;
-                Verdict::Allow
-            }
-            _ => policy::decide(action),
-        };
-        match verdict {
-            Verdict::Allow => Authorization::Allow,
-            Verdict::Setting { name, value } => {
-                self.settings.insert(name.to_owned(), value.to_owned());
-                Authorization::Allow
-            }
-            Verdict::Ignore => Authorization::Ignore,
-            Verdict::Refuse(refusal) => {
-                self.refusal = Some(refusal);
-                Authorization::Deny
-            }
-        }
-    }
-}
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -187,13 +92,6 @@ struct Call {
     offset: usize,
     results: Vec<SqlRows>,
     reply: Option<Reply>,
-}
-
-/// The progress of an export.
-#[derive(Debug)]
-struct Export {
-    file: File,
-    offset: u64,
 }
 
 #[derive(Debug)]
@@ -614,64 +512,6 @@ impl Session {
         }
         Some(turn)
     }
-
-    fn import(&mut self, step: &ImportStep) -> Result<Progress, Failure> {
-        if matches!(step, ImportStep::Part(part) if part.is_empty()) && !self.is_writer() {
-            return Ok(Progress::Paused(Need::Turn));
-        }
-        match (step, self.import.take()) {
-            (ImportStep::Begin { length }, None) if !self.in_transaction() => {
-                self.may_have_state = true;
-                self.import = Some(Import::begin(&self.database, *length)?);
-            }
-            (ImportStep::Part(part), Some(mut import)) => {
-                import.append(part)?;
-                self.import = Some(import);
-            }
-            (ImportStep::Commit, Some(import)) => {
-                import.commit(self.context.pace.handler())?;
-            }
-            _ => return Err(Failure::Unexpected),
-        }
-        Ok(Progress::Finished)
-    }
-
-    /// Returns the next part of the database's file.
-    fn export(&mut self) -> Result<Progress, Failure> {
-        let export = match self.export.take() {
-            Some(export) => export,
-            None if self.in_transaction() => return Err(Failure::Unexpected),
-            None if !self.is_writer() => return Ok(Progress::Paused(Need::Turn)),
-            None => self.begin_export()?,
-        };
-        let export = self.export.insert(export);
-        let mut chunk = vec![0; EXPORT_CHUNK_BYTES];
-        let volume = &self.context.files.volume;
-        let length = volume.read(export.file.inode, export.offset, &mut chunk)?;
-        chunk.truncate(length);
-        if export.offset == 0
-            && let Some(versions) = chunk.get_mut(FORMAT_VERSIONS)
-        {
-            versions.copy_from_slice(&FORMAT_WITHOUT_WAL);
-        }
-        export.offset += length as u64;
-        Ok(Progress::Exported(chunk.into()))
-    }
-
-    /// Makes the database's file complete, and keeps it unchanged for the rest of the session.
-    fn begin_export(&self) -> Result<Export, Failure> {
-        if !truncate_wal(&self.connection)? {
-            return Err(Failure::ExportBlocked);
-        }
-        // A reader that starts with an empty WAL reads only the file, so SQLite lets no checkpoint
-        // write to it. Writers go on in the WAL.
-        self.connection
-            .execute_batch("BEGIN; SELECT 1 FROM main.sqlite_schema")?;
-        Ok(Export {
-            file: self.context.files.open(Role::Database)?,
-            offset: 0,
-        })
-    }
 }
 
 /// SQLite notices a new schema when a statement runs, but one may not compile with the old.
@@ -700,181 +540,11 @@ fn first_need(sql: &str) -> Need {
     }
 }
 
-/// The results of one request.
-struct Results<'a> {
-    all: &'a mut Vec<SqlRows>,
-    memory: &'a mut Reservation,
-    limit: usize,
-}
-
-impl<'a> Results<'a> {
-    fn new(context: &Context, all: &'a mut Vec<SqlRows>, memory: &'a mut Reservation) -> Self {
-        Self {
-            all,
-            memory,
-            // The client holds a result several times over while it passes it to the guest.
-            limit: RESULT_BYTES_MAX.min(context.budget.limit() / 4),
-        }
-    }
-
-    /// Runs a statement to its end, and keeps its rows.
-    fn run(
-        &mut self,
-        statement: &mut Statement<'_>,
-        parameters: &[SqlValue],
-    ) -> Result<(), Failure> {
-        let count = statement.column_count();
-        let mut rows = Vec::new();
-        let mut cursor = statement.query(params_from_iter(parameters.iter().map(borrowed)))?;
-        while let Some(row) = cursor.next()? {
-            // SQLite compiles a statement again if the schema has changed, so count the columns
-            // only now.
-            let statement: &Statement<'_> = row.as_ref();
-            let mut values = Vec::with_capacity(count);
-            for column in 0..statement.column_count() {
-                let value = owned(row.get_ref(column)?);
-                self.charge(value.size())?;
-                values.push(value);
-            }
-            self.charge(size_of::<Box<[SqlValue]>>())?;
-            rows.push(values.into());
-        }
-        drop(cursor);
-        let mut columns = Vec::new();
-        for name in statement.column_names() {
-            self.charge(size_of::<String>() + name.len())?;
-            columns.push(name.to_owned());
-        }
-        if !columns.is_empty() {
-            self.all.push(SqlRows { columns, rows });
-        }
-        Ok(())
-    }
-
-    fn charge(&mut self, bytes: usize) -> Result<(), Failure> {
-        if self.memory.bytes() + bytes > self.limit {
-            return Err(Failure::ResultTooLarge(self.limit));
-        }
-        if !self.memory.grow(bytes) {
-            return Err(Failure::NoRoomForResult);
-        }
-        Ok(())
-    }
-}
-
-/// Applies the policy and the pace to a connection's statements.
-fn supervise(
-    connection: &mut Connection,
-    supervision: &Arc<Mutex<Supervision>>,
-    pace: &Arc<Pace>,
-) -> rusqlite::Result<()> {
-    let shared = Arc::clone(supervision);
-    let authorize = move |context: AuthContext<'_>| shared.lock().authorize(&context);
-    connection.authorizer(Some(authorize))?;
-    connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(pace.handler()))
-}
-
-/// Fails if the statement that was just compiled would create one virtual table too many.
-fn limit_virtual_tables(
-    connection: &Connection,
-    supervision: &Mutex<Supervision>,
-) -> Result<(), Failure> {
-    if supervision.lock().new_virtual_table != NewVirtualTable::Yes {
-        supervision.lock().new_virtual_table = NewVirtualTable::No;
-        return Ok(());
-    }
-    if count_virtual_tables(connection)? >= VIRTUAL_TABLES_MAX {
-        return Err(Failure::VirtualTables);
-    }
-    Ok(())
-}
-
-pub(super) fn count_virtual_tables(connection: &Connection) -> rusqlite::Result<usize> {
-    let mut statement = connection.prepare("PRAGMA table_list")?;
-    let mut tables = statement.query([])?;
-    let mut count = 0;
-    while let Some(table) = tables.next()? {
-        let kind: String = table.get("type")?;
-        count += usize::from(kind == "virtual");
-    }
-    Ok(count)
-}
-
 /// SQLite would silently ignore everything after a NUL that precedes the final one.
 fn refuse_inner_nul(sql: &str) -> Result<(), Failure> {
     if sql.find('\0') == Some(sql.len() - 1) {
         Ok(())
     } else {
         Err(Failure::Nul)
-    }
-}
-
-fn describe(failure: &Failure, context: &Context) -> DatabaseError {
-    let shortage = context.budget.take_shortage();
-    if context.budget.recalled.is_cancelled() {
-        return DatabaseError::Statement(format!("out of memory: {RECALLED}"));
-    }
-    if let Some(exhausted) = shortage {
-        match failure {
-            Failure::NoRoomForResult => {
-                return DatabaseError::Statement(format!(
-                    "out of memory: {exhausted}; a statement with RETURNING has still made its changes"
-                ));
-            }
-            Failure::Sqlite(error) if error.sqlite_error_code() == Some(ErrorCode::OutOfMemory) => {
-                return DatabaseError::Statement(format!("out of memory: {exhausted}"));
-            }
-            _ => {}
-        }
-    }
-    let Failure::Sqlite(error) = failure else {
-        return DatabaseError::Statement(failure.to_string());
-    };
-    let message = match (error, error.sqlite_error_code()) {
-        (_, Some(ErrorCode::DiskFull)) => match context.temporary.error.lock().take() {
-            Some(cause) => cause.to_string(),
-            None => return DatabaseError::Full,
-        },
-        (_, Some(ErrorCode::TooBig)) => format!(
-            "string or blob too big: a value or a row may have {} bytes, and a statement {} bytes",
-            super::database::VALUE_BYTES_MAX,
-            super::database::STATEMENT_BYTES_MAX
-        ),
-        (_, Some(ErrorCode::OutOfMemory)) => format!(
-            "out of memory: the pod's connections may use {} bytes, and a statement {STACK_BYTES_MAX} bytes of stack",
-            context.budget.limit()
-        ),
-        (_, Some(ErrorCode::OperationInterrupted)) => format!(
-            "the statement was interrupted; it may run for {} seconds",
-            STATEMENT_TIMEOUT.as_secs()
-        ),
-        // This error's own text would repeat the whole script.
-        (rusqlite::Error::SqlInputError { msg, .. }, _) => msg.clone(),
-        _ => error.to_string(),
-    };
-    // SQLite has no code for this, and its two words do not say what recurses.
-    if message == "Recursion limit" {
-        return DatabaseError::Statement(format!("{message}: the statement is nested too deeply"));
-    }
-    DatabaseError::Statement(message)
-}
-
-fn borrowed(value: &SqlValue) -> &dyn ToSql {
-    match value {
-        SqlValue::Null => &Null,
-        SqlValue::Integer(number) => number,
-        SqlValue::Real(number) => number,
-        SqlValue::Text(text) => text,
-        SqlValue::Blob(bytes) => bytes,
-    }
-}
-
-fn owned(value: ValueRef<'_>) -> SqlValue {
-    match value {
-        ValueRef::Null => SqlValue::Null,
-        ValueRef::Integer(number) => SqlValue::Integer(number),
-        ValueRef::Real(number) => SqlValue::Real(number),
-        ValueRef::Text(bytes) => SqlValue::Text(String::from_utf8_lossy(bytes).into()),
-        ValueRef::Blob(bytes) => SqlValue::Blob(bytes.into()),
     }
 }
