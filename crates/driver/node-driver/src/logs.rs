@@ -2,21 +2,17 @@
 //! that terminated, each up to a size limit.
 //!
 //! With a directory, the store also appends each line to a file and reads it back after a restart.
-//! Files use the CRI format: `<time> <stream> <F|P> <text>`. This module makes no decisions about
-//! pods.
+//! This module makes no decisions about pods.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs::{self, File, OpenOptions};
-use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Uid;
-use coracle_api::well_known::AWAITS_READER_LABEL;
 use coracle_base::Timestamp;
 use coracle_member_handle::Error;
 use coracle_os::watch;
@@ -26,17 +22,20 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use self::backlog::Backlog;
+use self::file::{load, path};
+use self::unread::Unread;
+use crate::trace::{Recorder, Trace, TraceKind};
+
 mod backlog;
+mod file;
 pub mod fuel;
 mod query;
+mod readers;
 mod unread;
 
 pub use backlog::MissedLines;
 pub use query::{Instance, InvalidInstance, LogQuery};
-
-use self::backlog::Backlog;
-use self::unread::{READER_WAIT, Unread};
-use crate::trace::{Recorder, Trace, TraceKind};
 
 /// The maximum size of one instance's log, measured as in its file. The oldest lines are dropped
 /// first. Kubernetes' default is 10 MiB per file.
@@ -48,9 +47,6 @@ const HEAD_BYTES: usize = 41;
 const TERMINATED_INSTANCES_MAX: usize = 5;
 /// The maximum length of a line. The store splits longer ones, as container runtimes do.
 const LINE_BYTES_MAX: usize = 16 << 10;
-/// The maximum number of files that stay open between writes. A node may run more containers than
-/// its open-file limit allows.
-const OPEN_FILES_MAX: usize = 16;
 /// How long lines that come in quick succession are collected for the file and the followers.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 
@@ -209,84 +205,6 @@ impl LogStore {
             self.save(directory, id, log);
         }
         log.notify();
-    }
-
-    /// Has a pod's future containers keep their output for a client, if its labels ask for that.
-    pub(crate) fn await_readers_if_asked(&self, pod: &Uid, labels: &BTreeMap<String, String>) {
-        if labels.contains_key(AWAITS_READER_LABEL) {
-            self.awaiting.lock().insert(pod.clone(), Handle::current());
-        }
-    }
-
-    pub(crate) fn awaits_reader(&self, pod: &Uid) -> bool {
-        self.awaiting.lock().contains_key(pod)
-    }
-
-    fn new_queues(&self, pod: &Uid) -> Option<Arc<Unread>> {
-        let runtime = self.awaiting.lock().get(pod)?.clone();
-        let unread = Arc::new(Unread::new(Arc::clone(&self.unread_bytes)));
-        let waiting = Arc::downgrade(&unread);
-        runtime.spawn(async move {
-            tokio::time::sleep(READER_WAIT).await;
-            if let Some(unread) = waiting.upgrade() {
-                unread.end_unclaimed();
-            }
-        });
-        Some(unread)
-    }
-
-    /// See [`coracle_runtime::RuntimeHost::has_log_room`].
-    pub(crate) fn has_room(&self, id: &ContainerId, waker: &Waker) -> bool {
-        // Every write of a guest asks, and usually nothing is unread.
-        if self.unread_bytes.load(std::sync::atomic::Ordering::Relaxed) == 0 {
-            return true;
-        }
-        let shared = self.instances(&id.pod, &id.container);
-        let unread = shared.and_then(|shared| shared.lock().get(&id.instance)?.unread.clone());
-        unread.is_none_or(|unread| unread.has_room(waker))
-    }
-
-    /// Brings the file up to date. If it cannot be opened, the next change retries.
-    fn save(&self, directory: &Path, id: &ContainerId, log: &mut InstanceLog) {
-        if log.saved == Some((log.count(), log.terminated)) {
-            return;
-        }
-        let is_new = log.saved.is_none();
-        let cached = {
-            let mut files = self.open.lock();
-            let place = files.iter().position(|(owner, _)| owner == id);
-            place.and_then(|place| files.remove(place))
-        };
-        let reopen = || open(&path(directory, id), is_new).map(|file| (id.clone(), file));
-        let opened = cached.filter(|_| !is_new).map_or_else(reopen, Ok);
-        let saved =
-            opened.and_then(|(owner, mut file)| log.save(&mut file).map(|()| (owner, file)));
-        let (owner, file) = match saved {
-            Ok(saved) => saved,
-            // The file was removed with its pod.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
-            Err(error) => {
-                if !std::mem::replace(&mut log.has_warned, true) {
-                    let path = path(directory, id);
-                    tracing::warn!(path = %path.display(), %error, "a container's log is not saved, so a restart may lose it");
-                }
-                return;
-            }
-        };
-        // Do not keep a new file open, because many containers write nothing after they start.
-        if is_new || log.terminated {
-            return;
-        }
-        let mut files = self.open.lock();
-        let oldest = if files.len() < OPEN_FILES_MAX {
-            None
-        } else {
-            files.pop_front()
-        };
-        files.push_back((owner, file));
-        // Release the lock first, because closing a file may block on the disk.
-        drop(files);
-        drop(oldest);
     }
 
     /// Continues the log of a container that outlived the previous process.
@@ -637,59 +555,6 @@ impl InstanceLog {
         self.first + self.lines.len() as u64
     }
 
-    /// Appends the new lines to the file. At twice the size limit, rewrites the file with only the
-    /// retained lines.
-    fn save(&mut self, file: &mut File) -> std::io::Result<()> {
-        let count = self.count();
-        let (saved, _) = self.saved.unwrap_or_default();
-        let new = usize::try_from(count - saved)
-            .map_or(self.lines.len(), |new| new.min(self.lines.len()));
-        let mut out = self.encode(self.lines.len() - new);
-        let begins_anew =
-            saved < self.first || self.written.saturating_add(out.len()) > 2 * INSTANCE_BYTES_MAX;
-        if begins_anew {
-            out = self.encode(0);
-            self.written = 0;
-        }
-        self.saved = Some((count, self.terminated));
-        // A failed write may be partial. `usize::MAX` then makes the next save rewrite the file.
-        let from = std::mem::replace(&mut self.written, usize::MAX);
-        self.written = write(file, from, &out)?;
-        Ok(())
-    }
-
-    /// Encodes the lines starting at `from` in the file format, followed by an end marker if the
-    /// instance has terminated.
-    fn encode(&self, from: usize) -> Vec<u8> {
-        let lines = self.lines.range(from..);
-        let mut out =
-            Vec::with_capacity(lines.clone().map(|line| HEAD_BYTES + line.text.len()).sum());
-        // The lines of one write share their prefix.
-        let mut like = None;
-        let mut head = String::new();
-        for line in lines {
-            let is_complete = line.text.ends_with(b"\n");
-            if like != Some((line.at, line.stream, is_complete)) {
-                like = Some((line.at, line.stream, is_complete));
-                head = self::head(line, is_complete);
-            }
-            out.extend_from_slice(head.as_bytes());
-            out.extend_from_slice(&line.text);
-            if !is_complete {
-                out.push(b'\n');
-            }
-        }
-        if self.terminated {
-            // A container cannot forge this marker, because its stream is neither stdout nor
-            // stderr.
-            let how = if self.failed { "failed" } else { "done" };
-            out.extend_from_slice(
-                format!("{} end F {how}\n", Timestamp::EPOCH.rfc3339_nano()).as_bytes(),
-            );
-        }
-        out
-    }
-
     fn notify(&self) {
         self.changes.send_replace((self.count(), self.terminated));
     }
@@ -713,143 +578,6 @@ fn forgettable(instances: &Instances) -> Vec<u32> {
         .take(surplus)
         .filter(|instance| Some(*instance) != first_failed)
         .collect()
-}
-
-fn path(directory: &Path, id: &ContainerId) -> PathBuf {
-    directory
-        .join(id.pod.as_str())
-        .join(&id.container)
-        .join(format!("{}.log", id.instance))
-}
-
-/// Opens an instance's file. If it is missing and not new, it was removed with its pod and is not
-/// recreated.
-fn open(path: &Path, is_new: bool) -> std::io::Result<File> {
-    coracle_disk::check_not_replaced(path)?;
-    if let Some(directory) = path.parent().filter(|_| is_new) {
-        fs::create_dir_all(directory)?;
-    }
-    OpenOptions::new()
-        .write(true)
-        .create(is_new)
-        .truncate(false)
-        .open(path)
-}
-
-/// Writes from an offset and returns the file's new length. A rewrite overwrites and then
-/// truncates, because ext4 (`auto_da_alloc`) waits for the disk when it closes a file that was
-/// emptied first.
-fn write(file: &mut File, from: usize, bytes: &[u8]) -> std::io::Result<usize> {
-    file.seek(SeekFrom::Start(from as u64))?;
-    file.write_all(bytes)?;
-    let length = from + bytes.len();
-    if from == 0 {
-        file.set_len(length as u64)?;
-    }
-    Ok(length)
-}
-
-/// A line's prefix in the file.
-fn head(line: &Line, is_complete: bool) -> String {
-    let stream = if line.stream == LogStream::Stdout {
-        "stdout"
-    } else {
-        "stderr"
-    };
-    format!(
-        "{} {stream} {} ",
-        line.at.rfc3339_nano(),
-        if is_complete { "F" } else { "P" }
-    )
-}
-
-fn load(directory: &Path) -> std::io::Result<BTreeMap<(Uid, String), Instances>> {
-    let mut found: BTreeMap<(Uid, String), Instances> = BTreeMap::new();
-    for pod in fs::read_dir(directory)? {
-        let pod = pod?;
-        // Unreadable old logs must not prevent startup.
-        if let Err(error) = load_pod(&pod, &mut found) {
-            tracing::warn!(path = %pod.path().display(), %error, "the earlier logs of a pod cannot be read; delete them");
-        }
-    }
-    Ok(found)
-}
-
-fn load_pod(
-    pod: &fs::DirEntry,
-    found: &mut BTreeMap<(Uid, String), Instances>,
-) -> std::io::Result<()> {
-    for container in fs::read_dir(pod.path())? {
-        let container = container?;
-        for file in fs::read_dir(container.path())? {
-            let file = file?;
-            let name = file.file_name().to_string_lossy().into_owned();
-            let Some(instance) = name
-                .strip_suffix(".log")
-                .and_then(|number| number.parse().ok())
-            else {
-                continue;
-            };
-            let key = (
-                Uid::from(&*pod.file_name().to_string_lossy()),
-                container.file_name().to_string_lossy().into_owned(),
-            );
-            found
-                .entry(key)
-                .or_default()
-                .insert(instance, Box::new(load_instance(&file.path())?));
-        }
-    }
-    Ok(())
-}
-
-/// Loads an instance from before the process restarted. It counts as terminated, however it ended.
-fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
-    let mut log = InstanceLog::default();
-    let mut tells_end = false;
-    let mut file = BufReader::new(File::open(path)?);
-    let mut line = Vec::new();
-    loop {
-        line.clear();
-        file.read_until(b'\n', &mut line)?;
-        // A full disk or a power failure can leave the last line without its newline. The next
-        // write overwrites it.
-        let Some(line) = line.strip_suffix(b"\n") else {
-            break;
-        };
-        log.written += line.len() + 1;
-        let mut parts = line.splitn(4, |byte| *byte == b' ');
-        let text =
-            |part: Option<&[u8]>| String::from_utf8_lossy(part.unwrap_or_default()).into_owned();
-        let at = text(parts.next());
-        let stream = text(parts.next());
-        let tag = text(parts.next());
-        let rest = parts.next().unwrap_or_default();
-        let stream = match stream.as_str() {
-            "stdout" => LogStream::Stdout,
-            "stderr" => LogStream::Stderr,
-            "end" => {
-                tells_end = true;
-                log.failed = rest == b"failed";
-                continue;
-            }
-            _ => continue, // a damaged line
-        };
-        let mut bytes = rest.to_vec();
-        if tag == "F" {
-            bytes.push(b'\n');
-        }
-        log.push(Line {
-            at: Timestamp::parse(&at).unwrap_or_default(),
-            stream,
-            text: bytes.into(),
-        });
-        tells_end = false;
-    }
-    log.terminated = true;
-    log.saved = Some((log.count(), tells_end));
-    log.notify();
-    Ok(log)
 }
 
 /// The store that writers and readers share.

@@ -1,9 +1,11 @@
 #[cfg(all(target_os = "linux", feature = "wasm"))]
 use std::time::Instant;
 
-use super::*;
 use coracle_apiserver::LogOptions;
 use coracle_base::Now;
+
+use super::file::{OPEN_FILES_MAX, load_instance};
+use super::*;
 
 fn id(instance: u32) -> ContainerId {
     ContainerId {
