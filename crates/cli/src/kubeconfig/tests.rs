@@ -1,5 +1,7 @@
 //! Tests of how clusters share a kubeconfig.
 
+use std::fs;
+
 use super::*;
 use crate::server_file::ServerLock;
 
