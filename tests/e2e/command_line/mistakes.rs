@@ -84,12 +84,18 @@ fn a_start_without_privileges_or_docker_warns_of_neither() {
     };
     cluster.write("a.yaml", "{apiVersion: v1, kind: Pod, metadata: {name: a}, spec: {containers: [{name: a, image: '127.0.0.1:1/web'}]}}");
     inside(&["apply", "-f", "a.yaml"]);
-    eventually("the first container names the missing permission", || {
+    let text = eventually("the first container names the missing permission", || {
         let text = inside(&["why", "a"]);
-        text.contains("may not use Docker Engine")
-            .then_some(())
-            .ok_or(text)
+        if text.contains("may not use Docker Engine") {
+            Ok(text)
+        } else {
+            Err(text)
+        }
     });
+    // The name may only be mistyped, so the registry's failure comes before the Engine's.
+    let (before, _) = text.split_once("if it is a container image").expect(&text);
+    assert!(before.contains("The node reports"), "{text}");
+    assert!(!before.contains(".sock"), "{text}");
 }
 
 fn a_running_member_refuses_each_option_that_it_would_ignore() {

@@ -118,7 +118,7 @@ impl Engine {
                         "permission denied: run as root, or as a user of the group docker".into()
                     }
                     std::io::ErrorKind::ConnectionRefused => {
-                        "connection refused: is Docker running?".into()
+                        "connection refused, so Docker is not running".into()
                     }
                     _ => error.to_string(),
                 };

@@ -60,7 +60,13 @@ pub(crate) async fn pull(shared: &Shared, request: &Request) -> Result<Pulled, I
         }
         looked = look_up(shared, shared.engine.wait_for_client().await, request).await;
     }
-    let (docker, local) = looked.map_err(|error| failed(error.to_string(), as_wasm))?;
+    // The registry's failure comes first, because a mistyped name has nothing to do with the Engine.
+    let (docker, local) = looked.map_err(|error| {
+        ImageError::Pull(match as_wasm {
+            Some(reason) => format!("{reason}; if it is a container image: {error}"),
+            None => error.to_string(),
+        })
+    })?;
     if let Some(local) = local
         .as_ref()
         .filter(|local| local.satisfies(request.policy))
