@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::harness::{Advice, Cluster, Hosts, Options, eventually, program};
+use crate::harness::{Advice, Cluster, Hosts, Options, eventually, finish, program};
 use crate::tests;
 
 tests! {
@@ -326,7 +326,7 @@ fn a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start() {
         arguments: &["--nodes", "0"],
         ..Options::default()
     });
-    for (kubeconfig, options) in [("own", "--memory"), ("own", ""), ("", "--memory"), ("", "")] {
+    for (kubeconfig, options) in [("own", "--memory"), ("own", ""), ("", "--memory")] {
         let mut second = up_in_a_shell(kubeconfig, options);
         let command = stop_command(&second);
         main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>())
@@ -336,6 +336,19 @@ fn a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start() {
             "{command}"
         );
     }
+
+    // The user's only cluster, in the default places, needs no options.
+    let mut second = up_in_a_shell("", "");
+    assert_eq!(stop_command(&second), "coracle down");
+    let down = |kubeconfig: &OsStr| {
+        let mut command = program(second.directory());
+        command.arg("down").env("KUBECONFIG", kubeconfig);
+        finish(command)
+    };
+    let refusal = down(main.kubeconfig().as_os_str()).fails();
+    assert!(refusal.contains("2 clusters are running"), "{refusal}");
+    down(OsStr::new("")).ok();
+    assert!(main.has_exited().is_none() && second.wait_for_exit().success());
 }
 
 fn the_suggested_kubectl_command_quotes_its_kubeconfig() {

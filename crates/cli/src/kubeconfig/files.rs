@@ -38,9 +38,14 @@ impl Files {
         if let Some(files) = Self::of(std::env::split_paths(&variable)) {
             return Ok(files);
         }
-        let home = caller::home()
+        let file = Self::default_file()
             .context("this user has no home directory; specify a file with --kubeconfig")?;
-        Ok(Self::one(&home.join(".kube/config")))
+        Ok(Self::one(&file))
+    }
+
+    /// Returns the file that applies without an option and without $KUBECONFIG.
+    pub(crate) fn default_file() -> Option<PathBuf> {
+        Some(caller::home()?.join(".kube/config"))
     }
 
     pub(crate) fn one(path: &Path) -> Self {

@@ -88,12 +88,31 @@ pub(super) fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Wr
     let context = written.map(|written| written.context.as_str());
     match (data_dir, written) {
         (None, None) => format!("kill {}", std::process::id()),
+        (Some(directory), _) if is_only_default(directory, files.as_ref(), context) => {
+            crate::stop::command(None, None, None)
+        }
         _ => crate::stop::command(
             data_dir,
             context,
             files.as_ref().map(|files| files.holding(context)),
         ),
     }
+}
+
+/// Whether the cluster is where every shell of this user looks first, and no other one is running.
+/// Under another `$KUBECONFIG`, a stop without options then refuses rather than stop another.
+fn is_only_default(data_dir: &Path, files: Option<&Files>, context: Option<&str>) -> bool {
+    let Some(files) = files else {
+        return false;
+    };
+    let has_others = |contexts: Vec<kubeconfig::Context>| {
+        let mut others = contexts.iter().filter(|it| Some(&*it.name) != context);
+        others.any(|it| it.local_entry().is_some())
+    };
+    std::env::var_os("XDG_DATA_HOME").is_none()
+        && connection::default_data_dir().is_ok_and(|default| default == data_dir)
+        && Files::default_file().is_some_and(|default| files.paths() == [default])
+        && kubeconfig::contexts(files).is_ok_and(|contexts| !has_others(contexts))
 }
 
 /// Prints how other machines can join, if they can reach this one.
