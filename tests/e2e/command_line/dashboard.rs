@@ -60,6 +60,11 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     browser.expect_text("Scheduled");
     browser.type_keys("y");
     browser.expect_text("restartPolicy: Never");
+    // The summary names the cause, and leads to the diagnosis.
+    browser.type_keys("d");
+    browser.expect_text("What to do");
+    let cause = browser.run("document.querySelector('.verdict .cause').innerText");
+    assert!(cause.contains("code 1"), "{cause}");
 
     cluster.kubectl("create deployment shop --image=example.com/program:1");
     browser.type_keys("2");

@@ -36,10 +36,14 @@ export function day(history, isOwn) {
     const range = rangeOf(history, series);
     const isIngress = resource === 'services';
     const title = isIngress ? 'Requests through the Ingress' : isOwn(series) ? 'Usage' : `${kinds.get(resource)?.name ?? resource} ${name}`;
+    const hasUsage = !isIngress && intervals.some(({ cpuMillis, memoryKib }) => cpuMillis != null || memoryKib != null);
+    const hasRequests = intervals.some(({ latencies }) => sum(latencies) > 0);
+    // A pod that crashes at once has never run while a sample was taken.
+    if (!hasUsage && !hasRequests) return null;
     return section(title,
       h('dl.card.plots', {},
-        !isIngress && [plot(range, 'cpu', 'CPU in millicores', ''), plot(range, 'memory', 'Memory', 'MiB')],
-        intervals.some(({ latencies }) => sum(latencies) > 0) && requestPlots(range)),
+        hasUsage && [plot(range, 'cpu', 'CPU in millicores', ''), plot(range, 'memory', 'Memory', 'MiB')],
+        hasRequests && requestPlots(range)),
       quiet(legend(range)));
   });
 }

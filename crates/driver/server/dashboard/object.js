@@ -5,7 +5,7 @@ import { request } from './api.js';
 import { callMap } from './calls.js';
 import { age, dot, h, problem, quiet, section, update } from './dom.js';
 import { eventList } from './events.js';
-import { health } from './health.js';
+import { TONES, health } from './health.js';
 import { plots } from './history.js';
 import { WORKLOADS, apiPath, href, reference } from './kinds.js';
 import { cellText, columnsOf, isBlank, table } from './list.js';
@@ -14,7 +14,7 @@ import { containersOf, logsTab, mergedLogsTab, statusOf } from './logs.js';
 import { revisionsTab } from './revisions.js';
 import { terminalTab } from './terminal.js';
 import { metricsPath, usage, usageColumns } from './usage.js';
-import { EXPLAINED, whyTab } from './why.js';
+import { EXPLAINED, verdictCard, whyTab } from './why.js';
 
 /** The kinds that select pods by their labels. */
 const SELECTING = [...WORKLOADS, 'replicasets.apps', 'replicationcontrollers', 'jobs.batch', 'services'];
@@ -86,6 +86,7 @@ function summaryTab(scope, subject) {
   const extra = pods && usageColumns(scope, namespace, selectors.labelSelector);
   const history = namespace && (pods || subject.kind.id === 'pods') && plots(scope, subject, pods ?? subject.collection);
   return scope.show(h('div'), () => [
+    failure(subject),
     facts(subject, metrics.value),
     history && history(),
     calls && section('Calls', calls()),
@@ -93,6 +94,13 @@ function summaryTab(scope, subject) {
     subject.kind.id === 'pods' && section('Containers', containers(subject.object)),
     conditions(subject.object.status?.conditions),
   ]);
+}
+
+/** The cause of a failure, with a link to its diagnosis. */
+function failure({ kind, collection, object }) {
+  const found = collection.verdictOf(object);
+  if (TONES[found?.verdict] !== 'bad') return null;
+  return verdictCard(found, quiet(h('a', { href: href(kind.id, object.metadata, 'why') }, 'What to do')));
 }
 
 function facts({ collection, cells, object: { metadata } }, metrics) {

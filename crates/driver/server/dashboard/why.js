@@ -25,11 +25,13 @@ export function whyTab(scope, subject) {
   return scope.show(h('div'), () => pending(answer) ?? diagnosis(answer.value));
 }
 
+export const verdictCard = ({ verdict, cause }, more) =>
+  h('div.card.verdict', {}, h('small', {}, dot(TONES[verdict]), verdict), h('p.cause', {}, cause), more);
+
 function diagnosis({ verdict, cause, details, advice, incidents, changes, timeline, logs, unread }) {
   const step = ({ text, command }) => h('li', {}, h('p', {}, text), command && h('code.command', {}, command));
   return [
-    h('div.card.verdict', {},
-      h('small', {}, dot(TONES[verdict]), verdict), h('p.cause', {}, cause), details.map((text) => quiet(text))),
+    verdictCard({ verdict, cause }, details.map((text) => quiet(text))),
     advice.length > 0 && section('What to do', h('ul.card', {}, advice.map(step))),
     moments('In the last day', incidents.toReversed().map(incident)),
     moments('Changes just before', changes),
