@@ -178,7 +178,7 @@ fn merge(mut with_query: Value, mut plain: Value) -> Value {
     plain["summary"] = summaries.join(" ").into();
     plain["parameters"] = with_query["parameters"].take();
     for parameter in plain["parameters"].as_array_mut().unwrap() {
-        parameter["required"] = false.into();
+        parameter["required"] = (parameter["in"] == "path").into();
     }
     let pointer = "/responses/200/content/application~1json/schema";
     let other = with_query.pointer(pointer).unwrap();

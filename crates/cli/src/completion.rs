@@ -163,7 +163,8 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
         }
         Command::Image(Image {
             command:
-                ImageCommand::Inspect { name, selector } | ImageCommand::Remove { name, selector, .. },
+                ImageCommand::Inspect { name, selector, .. }
+                | ImageCommand::Remove { name, selector, .. },
         }) if name == CURSOR => own(selector, ListImages.target(&()), image_names),
         Command::Token(Token {
             command: TokenCommand::Revoke { token, selector },

@@ -1,5 +1,6 @@
 //! Reads WebAssembly images from files, and imports them into a cluster.
 
+mod scope;
 pub(crate) mod source_code;
 
 use std::fs::File;
@@ -10,17 +11,22 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use coracle::cli::{ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, is_archive};
 use coracle_os::input;
-use coracle_routes::table::{ImportImage, InspectImage, ListImages};
-use coracle_routes::types::{ImageRecord, NameParameters};
+use coracle_routes::types::ImageRecord;
 
-use crate::connection::{self, Connection};
+pub(crate) use self::scope::ImageScope;
+use crate::connection::Connection;
 use crate::terminal::{note, print_line};
 
 /// Imports an image into a running cluster.
-pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> Result<()> {
+pub(crate) async fn import(
+    connection: &Connection,
+    scope: &ImageScope,
+    name: &str,
+    file: &Path,
+) -> Result<()> {
     let bytes = read(file).await?.into();
-    print_imported(&upload(connection, name, file, &bytes).await?);
-    if let Some(warning) = missing_imports(connection, name).await {
+    print_imported(&upload(connection, scope, name, file, &bytes).await?);
+    if let Some(warning) = missing_imports(connection, scope, name).await {
         print_line(&warning);
     }
     Ok(())
@@ -29,14 +35,14 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
 /// Imports the bytes that [`read`] has returned for a file. Prints nothing to stdout.
 pub(crate) async fn upload(
     connection: &Connection,
+    scope: &ImageScope,
     name: &str,
     file: &Path,
     bytes: &Bytes,
 ) -> Result<ImageRecord> {
-    let response = connection
-        .call_unchecked(ImportImage, &named(name), bytes)
-        .await?;
-    let result = connection::decode::<ImportImage>(response)
+    let result = scope
+        .import(connection, name, bytes)
+        .await
         .with_context(|| format!("cannot import {}", file.display()))?;
     if let Some(warning) = result.warning {
         note(&format!("warning: {warning}"));
@@ -45,12 +51,13 @@ pub(crate) async fn upload(
 }
 
 /// Returns a warning if an image has imports that the node does not provide.
-pub(crate) async fn missing_imports(connection: &Connection, name: &str) -> Option<String> {
+pub(crate) async fn missing_imports(
+    connection: &Connection,
+    scope: &ImageScope,
+    name: &str,
+) -> Option<String> {
     // Ignore errors: Docker images have no details, and the user may lack permission to read them.
-    let details = connection
-        .call(InspectImage, &named(name), &())
-        .await
-        .ok()?;
+    let details = scope.inspect(connection, name).await.ok()?;
     let missing = details.missing_imports;
     (!missing.is_empty()).then(|| {
         format!(
@@ -58,16 +65,6 @@ pub(crate) async fn missing_imports(connection: &Connection, name: &str) -> Opti
             missing.join("\n  ")
         )
     })
-}
-
-/// Lists the images of a running member.
-pub(crate) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> {
-    Ok(connection.call(ListImages, &(), &()).await?.images)
-}
-
-pub(crate) fn named(name: &str) -> NameParameters {
-    let name = name.to_owned();
-    NameParameters { name }
 }
 
 /// Packs a Spin manifest, or a directory, into an image. Returns `None` for any other file.

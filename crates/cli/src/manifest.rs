@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::cli::{self, Report, UPDATES, Update, Verb};
 use coracle::{Applied, ApplyOptions, ClusterResult, Manifest};
+use coracle_api::cluster::images::namespace_of_image;
 use coracle_client::{Body, request_for};
 use coracle_os::input;
 use coracle_routes::table::{Apply, Delete, Wait};
@@ -14,6 +15,7 @@ use http::header::{ACCEPT, CONTENT_TYPE};
 use crate::args::{ComposeOptions, Files};
 use crate::compose::project::{Project, is_compose};
 use crate::connection::{self, Connection, JSON, json_lines};
+use crate::image::{self, ImageScope};
 use crate::object::Object;
 use crate::terminal::{note, print_lines};
 
@@ -222,7 +224,12 @@ pub(crate) async fn delete(
 
 pub(crate) async fn import_images(connection: &Connection, manifests: &Manifests) -> Result<()> {
     for (name, file) in &manifests.images {
-        crate::image::import(connection, name, file).await?;
+        // The manifests name the image, so it must not get another name.
+        let scope = match namespace_of_image(name) {
+            Some(namespace) => ImageScope::for_imports(connection, namespace).await?,
+            None => ImageScope::Cluster,
+        };
+        image::import(connection, &scope, name, file).await?;
     }
     Ok(())
 }

@@ -32,11 +32,12 @@ use crate::compose::images;
 use crate::compose::project::Project;
 use crate::connection::Connection;
 use crate::docker::{self, LocalImage};
+use crate::image::ImageScope;
 use crate::image_volumes::check_none_is_left_out;
 use crate::object::{Object, selection};
 use crate::program::images::{Program, remove_unused};
 use crate::terminal::{note, print_line};
-use crate::{address, claims, image, manifest, unmounted};
+use crate::{address, claims, manifest, unmounted};
 
 /// How long each service may take, unless `--wait` says otherwise.
 pub(crate) const WAIT: Duration = Duration::from_mins(5);
@@ -197,7 +198,10 @@ impl<'a> Stack<'a> {
         let existing = Existing::read(self).await?;
         origin::check(self.project, &existing)?;
         // Only administrators may list images. Without the list, a needless pull fails.
-        let stored = image::stored(self.connection).await.unwrap_or_default();
+        let stored = ImageScope::Cluster
+            .list(self.connection)
+            .await
+            .unwrap_or_default();
         let held = stored
             .iter()
             .filter(|image| image.runtime == "wasm" || !image.nodes.is_empty());
@@ -584,7 +588,7 @@ impl<'a> Stack<'a> {
                 .await
                 .with_context(|| format!("the image {name} is gone"))?;
             Program::of_image(name, image)
-                .import(self.connection, name)
+                .import(self.connection, &ImageScope::Cluster, name)
                 .await?;
         }
         Ok(())
@@ -596,7 +600,9 @@ impl<'a> Stack<'a> {
             .filter(|object| self.local_image(object).is_some());
         for service in built.map(service_of).collect::<BTreeSet<_>>() {
             let repository = coracle_compose::repository(&self.namespace, service);
-            if let Err(error) = remove_unused(self.connection, &repository).await {
+            if let Err(error) =
+                remove_unused(self.connection, &ImageScope::Cluster, &repository).await
+            {
                 note(&format!("Earlier images in {repository} stay: {error:#}"));
             }
         }

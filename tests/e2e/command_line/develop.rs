@@ -7,11 +7,11 @@ use std::os::unix::fs::DirEntryExt as _;
 use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::harness::{
-    Advice, Cluster, CommandOutput, Guest, Http, Token, eventually, http_get, program,
-    sockets_program,
+    Advice, Cluster, CommandOutput, Guest, Http, HttpResponse, Token, eventually, http_get,
+    program, sockets_program,
 };
 use crate::tests;
 
@@ -31,6 +31,10 @@ tests! {
     dev_cleans_up_when_its_terminal_closes: [],
     dev_watches_a_file_that_is_built_elsewhere: [],
     only_its_own_namespace_uses_lists_or_removes_an_uploaded_image: [],
+    an_editor_runs_programs_sites_and_jobs_and_imports_images: [],
+    an_editor_develops_with_migrations_and_leaves_nothing: [],
+    releases_over_http_make_room_and_keep_the_latest_rollback: [],
+    a_packed_site_is_uploaded_over_http_and_counts_with_its_files: [],
 }
 
 /// The options with which the example service starts.
@@ -488,6 +492,11 @@ fn only_its_own_namespace_uses_lists_or_removes_an_uploaded_image() {
     assert!(refusal.contains("exceeded quota"), "{refusal}");
 
     assert_eq!(bank.get(OF_SHOP).code, 403);
+    assert_eq!(send(&bank, "GET", OF_SHOP, "web:v1", b"").code, 403);
+    assert_eq!(send(&bank, "GET", OF_BANK, IMAGE, b"").code, 404);
+    let prune = |path: &str| bank.json("DELETE", &format!("{path}/unused"), &Value::Null);
+    assert_eq!(prune(OF_SHOP).code, 403);
+    assert_eq!(prune(OF_BANK).ok().json()["removed"], json!([]));
     assert_eq!(bank.get(OF_BANK).ok().json()["images"], json!([]));
     assert_eq!(send(&bank, "PUT", OF_SHOP, "web:v1", web(2)).code, 403);
     assert_eq!(
@@ -501,7 +510,7 @@ fn only_its_own_namespace_uses_lists_or_removes_an_uploaded_image() {
     archive.resize(257, 0);
     archive.extend(b"ustar");
     let refusal = send(&bank, "PUT", OF_BANK, "tar", &archive).status();
-    assert!(refusal.contains("in the binary format"), "{refusal}");
+    assert!(refusal.contains("must be WebAssembly"), "{refusal}");
     let listed = shop.get(OF_SHOP).ok().json();
     assert_eq!(listed["images"][0]["digest"], uploaded["digest"]);
 
@@ -524,4 +533,163 @@ fn only_its_own_namespace_uses_lists_or_removes_an_uploaded_image() {
     assert_eq!(send(&shop, "DELETE", OF_SHOP, "web:v1", b"").code, 409);
     send(&shop, "DELETE", OF_SHOP, "web:v1&force=true", b"").ok();
     send(&shop, "PUT", OF_SHOP, "web:v2", web(1)).ok();
+}
+
+const SHOP_IMAGES: &str = "/coracle/v1/namespaces/shop/images";
+
+/// Writes `ann.kubeconfig`, for a user who has only the role `edit` in the namespace `shop`.
+fn add_editor(cluster: &Cluster) {
+    cluster.apply(
+        "
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: ann, namespace: shop}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: edit}
+subjects: [{kind: User, name: ann}]",
+    );
+    coracle(cluster, "user add ann").ok();
+}
+
+fn shop_images(client: &Http) -> Vec<String> {
+    let list = client.get(SHOP_IMAGES).ok().json();
+    let images = list["images"].as_array().expect("it is a list").iter();
+    let name = |image: &Value| image["name"].as_str().expect("it has a name").to_owned();
+    images.map(name).collect()
+}
+
+fn upload_to_shop(client: &Http, name: &str, body: Vec<u8>) -> HttpResponse {
+    let target = format!("{SHOP_IMAGES}?name={name}");
+    let response = client.send("PUT", &target, "application/octet-stream", body);
+    response.expect("the server answers")
+}
+
+fn write_site(cluster: &Cluster, page: &str) {
+    fs::create_dir_all(cluster.path("site")).expect("a directory is created");
+    cluster.write("site/index.html", page);
+}
+
+#[track_caller]
+fn until_shop_serves(cluster: &Cluster, service: &str, part: &str) {
+    let path = format!("/api/v1/namespaces/shop/services/{service}/proxy/");
+    until_contains(part, || cluster.http().get(&path).text);
+}
+
+fn an_editor_runs_programs_sites_and_jobs_and_imports_images() {
+    let cluster = Cluster::up();
+    add_editor(&cluster);
+    let as_ann = |line: &str| {
+        let line = format!("{line} -n shop --kubeconfig ann.kubeconfig");
+        coracle(&cluster, &line)
+    };
+    for version in [1, 2] {
+        fs::write(cluster.path("web.wasm"), web(version)).expect("a file is written");
+        let ran = as_ann(&format!("run web.wasm {WEB}"));
+        assert!(!ran.stderr.contains("forbidden"), "{ran:?}");
+        ran.ok();
+        until_shop_serves(&cluster, "web:3000", &format!("express-api v{version}"));
+    }
+    let releases = shop_images(cluster.http());
+    assert_eq!(releases.len(), 2, "a rollback needs the first");
+    let printed = as_ann("run web.wasm -o yaml").ok();
+    assert!(releases.iter().any(|it| printed.contains(it)), "{printed}");
+
+    cluster.write("task.wat", &Guest::new().print("done").wat());
+    assert_eq!(as_ann("run task.wat --job").ok(), "done");
+    assert_eq!(shop_images(cluster.http()), releases);
+
+    as_ann("image import task task.wat").ok();
+    assert_eq!(as_ann("run task --job").ok(), "done");
+    assert!(as_ann("image inspect task").ok().contains("shop/task"));
+    as_ann("image remove task").ok();
+    assert!(!as_ann("image list").ok().contains("task"));
+
+    write_site(&cluster, "Ahoy");
+    as_ann("run ./site").ok();
+    until_shop_serves(&cluster, "site:8080", "Ahoy");
+
+    as_ann("delete web").ok();
+    coracle(&cluster, "delete site -n shop").ok();
+    assert_eq!(shop_images(cluster.http()), Vec::<String>::new());
+}
+
+fn an_editor_develops_with_migrations_and_leaves_nothing() {
+    let cluster = Cluster::up();
+    add_editor(&cluster);
+    fs::create_dir(cluster.path("migrations")).expect("a directory is created");
+    cluster.write("migrations/1_items.sql", "CREATE TABLE items (name)");
+    let options =
+        "--file web.wasm --migrations ../migrations -n shop --kubeconfig ../ann.kubeconfig";
+    let mut arguments = vec!["--build", "cp source web.wasm"];
+    arguments.extend(options.split(' '));
+    let dev = Dev::start(&cluster, &arguments);
+    until_shop_serves(&cluster, "web-dev:3000", "express-api v1");
+    dev.edit(web(2));
+    until_shop_serves(&cluster, "web-dev:3000", "express-api v2");
+    let output = dev.output();
+    assert!(output.contains("Applied 1_items.sql"), "{output}");
+    assert!(!output.contains("forbidden"), "{output}");
+    dev.leaves_nothing_after(Signal::INT);
+}
+
+fn releases_over_http_make_room_and_keep_the_latest_rollback() {
+    let name = |tag: &str| format!("namespaces.coracle.dev/shop/idle:{tag}");
+    let program = wat::parse_str(Guest::new().sleep(1_000).forever().wat()).expect("it is valid");
+    let cluster = Cluster::up();
+    let shop = deployer(&cluster, "shop", 3 * program.len());
+    let upload = |tag: &str| {
+        let uploaded = upload_to_shop(&shop, &name(tag), program.clone());
+        uploaded.ok().json()["warning"].take()
+    };
+    let apply = |tag: &str| {
+        let labels = json!({"app": "idle"});
+        let container = json!({"name": "main", "image": name(tag)});
+        let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
+        let deployment = json!({
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": {"name": "idle"},
+            "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}},
+        });
+        let target = "/coracle/v1/apply?namespace=shop&wait=2m";
+        shop.json("POST", target, &deployment).ok();
+    };
+    let has = |tags: [&str; 3]| assert_eq!(shop_images(&shop), tags.map(name));
+
+    upload("v1");
+    apply("v1");
+    upload("unused");
+    upload("v2");
+    apply("v2");
+    // A file that is refused takes nobody's room.
+    assert_eq!(upload_to_shop(&shop, "bad", b"(modul".to_vec()).code, 400);
+    has(["unused", "v1", "v2"]);
+
+    assert_eq!(upload("v3"), Value::Null);
+    has(["v1", "v2", "v3"]);
+    apply("v3");
+
+    let warning = upload("v4").to_string();
+    assert!(warning.contains(&name("v1")), "{warning}");
+    has(["v2", "v3", "v4"]);
+    apply("v2");
+}
+
+fn a_packed_site_is_uploaded_over_http_and_counts_with_its_files() {
+    let cluster = Cluster::up();
+    let shop = deployer(&cluster, "shop", 100_000);
+    let upload = |page: &str| {
+        write_site(&cluster, page);
+        coracle(&cluster, "image pack site site.tar").ok();
+        let archive = fs::read(cluster.path("site.tar")).expect("it was written");
+        upload_to_shop(&shop, "site:v1", archive)
+    };
+    upload("Ahoy").ok();
+    let refusal = upload(&"x".repeat(100_000)).status();
+    assert!(refusal.contains("exceeded quota"), "{refusal}");
+    coracle(&cluster, "run namespaces.coracle.dev/shop/site:v1 -n shop").ok();
+    until_shop_serves(&cluster, "site:8080", "Ahoy");
 }

@@ -63,7 +63,7 @@ async fn delete_named(connection: &Connection, name: &str, files: &Files) -> Res
             };
             program.delete(connection, &existing, options).await?;
             if !files.dry_run {
-                program.remove_images(connection).await?;
+                program.remove_images(connection, &existing).await?;
             }
             return Ok(());
         }

@@ -30,6 +30,7 @@ use self::watch::Sources;
 use crate::args::{ClusterSelector, WorkloadOptions};
 use crate::connection::Connection;
 use crate::failure;
+use crate::image::ImageScope;
 use crate::member_options::HostNetwork;
 use crate::program::images::{self, Program};
 use crate::program::workload::{Manager, Workload};
@@ -174,6 +175,7 @@ impl<'a> Session<'a> {
             None => self.begin(&program)?,
         };
         let workload = self.workload.insert(workload);
+        workload.scope = ImageScope::for_imports(connection, workload.namespace).await?;
         let image = workload.prepare(&program).await?;
         if let Some(directory) = self.migrations {
             migrate(connection, workload, directory).await?;
@@ -239,7 +241,7 @@ impl<'a> Session<'a> {
             last.workload.deploy(connection, &last.image, None).await?;
         }
         self.starting = None;
-        images::remove_unused(connection, &workload.repository()).await
+        images::remove_unused(connection, &workload.scope, &workload.repository()).await
     }
 
     /// Removes the program from a cluster that outlives this command.
@@ -254,7 +256,7 @@ impl<'a> Session<'a> {
         program
             .delete(connection, &existing, ApplyOptions::new())
             .await?;
-        program.remove_images(connection).await
+        program.remove_images(connection, &existing).await
     }
 }
 

@@ -1,21 +1,57 @@
 //! `coracle image`: manages the images on the nodes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args as ClapArgs, Subcommand};
-use coracle_routes::table::{InspectImage, PruneImages, RemoveImage};
-use coracle_routes::types::{ImageDetails, ImageRecord, ImageRemovalParameters, PruneParameters};
+use coracle_api::cluster::images::namespace_of_image;
+use coracle_routes::Operation;
+use coracle_routes::table::{ImportImage, InspectImage, ListImages, PruneImages, RemoveImage};
+use coracle_routes::types::{ImageDetails, ImageRecord};
 
 use crate::args::ClusterSelector;
 use crate::connection::{self, Connection};
-use crate::image::{import, named, print_imported, read, stored};
+use crate::image::{ImageScope, import, packed, print_imported, read};
+use crate::output::Destination;
 use crate::terminal::{note, print_line};
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Image {
     #[command(subcommand)]
     pub(crate) command: ImageCommand,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct ScopeOption {
+    /// Work on the images that only this namespace can run. Users who are not administrators do so
+    /// by default, in the namespace of their context
+    #[arg(short, long, value_name = "NAMESPACE")]
+    namespace: Option<String>,
+}
+
+impl ScopeOption {
+    /// Chooses the scope of a request. `route` is the cluster's route for it, and `name` the image's
+    /// name, or empty.
+    async fn choose(
+        &self,
+        connection: &Connection,
+        route: impl Operation,
+        name: &str,
+    ) -> Result<ImageScope> {
+        if let Some(namespace) = &self.namespace {
+            return Ok(ImageScope::Namespace(namespace.clone()));
+        }
+        let namespace = namespace_of_image(name).unwrap_or(connection.default_namespace());
+        ImageScope::for_route(connection, route, namespace).await
+    }
+
+    /// Like [`try_connect`], but only a running cluster has namespaces.
+    async fn try_connect(&self, selector: &ClusterSelector) -> Result<Option<Connection>> {
+        if self.namespace.is_some() {
+            return connection::connect(selector).await.map(Some);
+        }
+        try_connect(selector).await
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -28,7 +64,17 @@ pub(crate) enum ImageCommand {
         /// The .wasm or .wat file, the spin.toml, the directory of static files, or the archive
         file: PathBuf,
         #[command(flatten)]
+        scope: ScopeOption,
+        #[command(flatten)]
         selector: ClusterSelector,
+    },
+    /// Write a Spin application or a directory of static files as one file, which a script can
+    /// upload over HTTP. Does not need a running cluster
+    Pack {
+        /// The spin.toml, or the directory of static files
+        file: PathBuf,
+        /// The OCI archive to write, or - for stdout
+        archive: PathBuf,
     },
     /// Push a WebAssembly file to a registry as an artifact that Wasm runtimes can pull. Does not
     /// need a running cluster
@@ -47,11 +93,15 @@ pub(crate) enum ImageCommand {
         /// The image's name
         name: String,
         #[command(flatten)]
+        scope: ScopeOption,
+        #[command(flatten)]
         selector: ClusterSelector,
     },
     /// List the images
     #[command(alias = "ls")]
     List {
+        #[command(flatten)]
+        scope: ScopeOption,
         #[command(flatten)]
         selector: ClusterSelector,
     },
@@ -64,10 +114,14 @@ pub(crate) enum ImageCommand {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
+        scope: ScopeOption,
+        #[command(flatten)]
         selector: ClusterSelector,
     },
     /// Remove the imported images that no pod or workload refers to. Needs a running cluster
     Prune {
+        #[command(flatten)]
+        scope: ScopeOption,
         #[command(flatten)]
         selector: ClusterSelector,
     },
@@ -78,15 +132,18 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
         ImageCommand::Import {
             name,
             file,
+            scope,
             selector,
         } => {
-            if let Some(connection) = try_connect(&selector).await? {
-                return import(&connection, &name, &file).await;
+            if let Some(connection) = scope.try_connect(&selector).await? {
+                let scope = scope.choose(&connection, ImportImage, &name).await?;
+                return import(&connection, &scope, &name, &file).await;
             }
             let record = store(&selector)?.import(&name, &read(&file).await?)?;
             print_imported(&record);
             Ok(())
         }
+        ImageCommand::Pack { file, archive } => pack(&file, &archive).await,
         ImageCommand::Push {
             name,
             file,
@@ -102,17 +159,27 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
             print_line(&format!("image {name} pushed ({digest})"));
             Ok(())
         }
-        ImageCommand::Inspect { name, selector } => {
-            let found = match try_connect(&selector).await? {
-                Some(connection) => connection.call(InspectImage, &named(&name), &()).await?,
+        ImageCommand::Inspect {
+            name,
+            scope,
+            selector,
+        } => {
+            let found = match scope.try_connect(&selector).await? {
+                Some(connection) => {
+                    let scope = scope.choose(&connection, InspectImage, &name).await?;
+                    scope.inspect(&connection, &name).await?
+                }
                 None => store(&selector)?.inspect(&name)?,
             };
             print_details(&found);
             Ok(())
         }
-        ImageCommand::List { selector } => {
-            let images = match try_connect(&selector).await? {
-                Some(connection) => stored(&connection).await?,
+        ImageCommand::List { scope, selector } => {
+            let images = match scope.try_connect(&selector).await? {
+                Some(connection) => {
+                    let scope = scope.choose(&connection, ListImages, "").await?;
+                    scope.list(&connection).await?
+                }
                 None => store(&selector)?.list()?,
             };
             list(&images);
@@ -121,14 +188,12 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
         ImageCommand::Remove {
             name,
             force,
+            scope,
             selector,
         } => {
-            if let Some(connection) = try_connect(&selector).await? {
-                let removal = ImageRemovalParameters {
-                    name: name.clone(),
-                    force: force.then_some(true),
-                };
-                connection.call(RemoveImage, &removal, &()).await?;
+            if let Some(connection) = scope.try_connect(&selector).await? {
+                let scope = scope.choose(&connection, RemoveImage, &name).await?;
+                scope.remove(&connection, &name, force).await?;
             } else {
                 let store = store(&selector)?;
                 ensure!(
@@ -140,20 +205,36 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
             print_line(&format!("image {name} removed"));
             Ok(())
         }
-        ImageCommand::Prune { selector } => {
+        ImageCommand::Prune { scope, selector } => {
             // Only a running cluster knows which images are in use.
             let connection = connection::connect(&selector).await?;
-            let all = PruneParameters::default();
-            let pruned = connection.call(PruneImages, &all, &()).await?;
-            if pruned.removed.is_empty() {
+            let scope = scope.choose(&connection, PruneImages, "").await?;
+            let removed = scope.prune(&connection, None).await?;
+            if removed.is_empty() {
                 print_line("no image to remove");
             }
-            for image in pruned.removed {
+            for image in removed {
                 print_line(&format!("image {} removed", image.name));
             }
             Ok(())
         }
     }
+}
+
+async fn pack(file: &Path, archive: &Path) -> Result<()> {
+    let destination = Destination::replacing(archive)?;
+    let packed = packed(file).await?.with_context(|| {
+        format!(
+            "{} is neither a spin.toml nor a directory; a WebAssembly file is uploaded as it is",
+            file.display()
+        )
+    })?;
+    for sentence in &packed.ignored {
+        note(sentence);
+    }
+    let mut output = destination.begin_binary()?;
+    output.append(&packed.archive)?;
+    output.finish()
 }
 
 /// Connects to the running cluster. Returns `None` if none is running, in which case the caller
@@ -164,6 +245,8 @@ async fn try_connect(selector: &ClusterSelector) -> Result<Option<Connection>> {
         return connection::connect(selector).await.map(Some);
     }
     let connection = match connection::select_known(selector).await? {
+        // The data directory belongs to the administrator, whose entry has a token.
+        Some(selected) if selected.entry.token.is_empty() => return Ok(Some(selected.connection)),
         Some(selected) => selected.connection,
         None if selector.data_dir.is_some() || connection::default_data_dir()?.exists() => {
             return Ok(None);

@@ -17,7 +17,7 @@ use crate::args::{ClusterSelector, Output, Removals, WorkloadOptions};
 use crate::background;
 use crate::connection::{self, Connection, Selected};
 use crate::docker::{self, LocalImage, digest};
-use crate::image::source_code;
+use crate::image::{ImageScope, source_code};
 use crate::program::images::{self, Program};
 use crate::program::name_of;
 use crate::program::volumes::ImageVolumes;
@@ -74,6 +74,8 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
     if let Some(output) = run.output {
         let mut image = run.source.clone();
         if let Some(program) = &program {
+            let scope = scope_if_running(&run.selector, &namespace).await;
+            workload.scope = scope.unwrap_or(ImageScope::Cluster);
             image = workload.prepare(program).await?;
         } else if let Some(local) = LocalImage::find(&image).await {
             workload.adapt_to(&local).await?;
@@ -110,6 +112,7 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
         workload = Workload::new(&options, &namespace, Manager::Run, workload.name)?;
         workload.keeps_mounts = run.removals.keep_mounts();
     }
+    workload.scope = ImageScope::for_imports(&connection, &namespace).await?;
     let mut image = run.source.clone();
     let program = match program {
         Some(program) => Some(program),
@@ -135,7 +138,8 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
     }
     let name = &workload.name;
     if program.is_some()
-        && let Err(error) = images::remove_unused(&connection, &workload.repository()).await
+        && let Err(error) =
+            images::remove_unused(&connection, &workload.scope, &workload.repository()).await
     {
         note(&format!(
             "Earlier images of {name} stay until you run this command again: {error}"
@@ -165,6 +169,15 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
     Ok(())
 }
 
+/// Asks where the user imports programs, for a manifest that can be printed without a cluster.
+async fn scope_if_running(selector: &ClusterSelector, namespace: &str) -> Option<ImageScope> {
+    let connection = connection::select_known(selector).await.ok()??.connection;
+    if !connection.is_alive().await {
+        return None;
+    }
+    ImageScope::for_imports(&connection, namespace).await.ok()
+}
+
 /// Adapts the workload to a named image. Returns a program if the image was built on this machine,
 /// because its name will then mean something else after the next build. The name of a registry's
 /// image gets its digest.
@@ -173,8 +186,14 @@ async fn look_up(
     name: &mut String,
     workload: &mut Workload<'_>,
 ) -> Result<Option<Program>> {
-    // Only an administrator may list images.
-    let record = images::find(connection, name).await.ok().flatten();
+    // A user may be allowed to deploy, but not to list images.
+    let record = images::find(connection, &workload.scope, name)
+        .await
+        .ok()
+        .flatten();
+    if record.is_some() {
+        *name = workload.scope.full_name(name);
+    }
     // Nodes look for WebAssembly first. A namespace's image is private only under its own name.
     let may_use_docker = record
         .as_ref()

@@ -7,15 +7,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coracle_api::name::fingerprint;
-use coracle_routes::table::PruneImages;
-use coracle_routes::types::{ImageRecord, PruneParameters};
+use coracle_routes::types::ImageRecord;
 use serde_json::Value;
 
 use super::name_of;
 use crate::args::WorkloadOptions;
 use crate::connection::Connection;
 use crate::docker::{self, LocalImage};
-use crate::image;
+use crate::image::{self, ImageScope};
 use crate::terminal::{note, print_line};
 
 /// How long the pods of a deleted workload may take to go. Most have a grace period of 30 seconds.
@@ -95,18 +94,19 @@ impl Program {
     pub(crate) async fn import(
         &self,
         connection: &Connection,
+        scope: &ImageScope,
         name: &str,
     ) -> Result<Option<ImageRecord>> {
         let bytes = match &self.contents {
             Contents::Wasm(bytes) | Contents::Application(bytes) => bytes.clone(),
             // A member that uses this machine's Engine lists the image already. A user who may not
             // list images may not import any, and has to rely on such a member.
-            Contents::Container(_) if is_stored(connection, name).await.unwrap_or(true) => {
+            Contents::Container(_) if is_stored(connection, scope, name).await.unwrap_or(true) => {
                 return Ok(None);
             }
             Contents::Container(_) => docker::save(name).await?.into(),
         };
-        image::upload(connection, name, &self.file, &bytes)
+        image::upload(connection, scope, name, &self.file, &bytes)
             .await
             .map(Some)
     }
@@ -143,29 +143,34 @@ impl Program {
 /// Imports a program under this name, unless the cluster already has such an image.
 pub(crate) async fn import_if_missing(
     connection: &Connection,
+    scope: &ImageScope,
     name: &str,
     program: &Program,
 ) -> Result<()> {
-    if !is_stored(connection, name).await? {
-        program.import(connection, name).await?;
+    if !is_stored(connection, scope, name).await? {
+        program.import(connection, scope, name).await?;
     }
     Ok(())
 }
 
-async fn is_stored(connection: &Connection, name: &str) -> Result<bool> {
-    Ok(find(connection, name).await?.is_some())
+async fn is_stored(connection: &Connection, scope: &ImageScope, name: &str) -> Result<bool> {
+    Ok(find(connection, scope, name).await?.is_some())
 }
 
 /// Returns the cluster's record of an image.
-pub(crate) async fn find(connection: &Connection, name: &str) -> Result<Option<ImageRecord>> {
-    let name = name.trim_end_matches(":latest");
-    let mut stored = image::stored(connection).await?.into_iter();
+pub(crate) async fn find(
+    connection: &Connection,
+    scope: &ImageScope,
+    name: &str,
+) -> Result<Option<ImageRecord>> {
+    let name = scope.full_name(name.trim_end_matches(":latest"));
+    let mut stored = scope.list(connection).await?.into_iter();
     Ok(stored.find(|image| image.name.trim_end_matches(":latest") == name))
 }
 
 /// Removes the image of a rejected program. It stays if the server has accepted the Deployment.
-pub(crate) async fn undo_import(connection: &Connection, name: &str) {
-    match remove_if_unused(connection, vec![name.to_owned()]).await {
+pub(crate) async fn undo_import(connection: &Connection, scope: &ImageScope, name: &str) {
+    match remove_if_unused(connection, scope, vec![name.to_owned()]).await {
         Ok(removed) if removed.is_empty() => {}
         Ok(_) => print_line(&format!("image {name} removed")),
         Err(error) => note(&format!(
@@ -175,20 +180,25 @@ pub(crate) async fn undo_import(connection: &Connection, name: &str) {
 }
 
 /// Removes the images of a repository that no workload refers to.
-pub(crate) async fn remove_unused(connection: &Connection, repository: &str) -> Result<()> {
-    let images = stored_in(connection, repository).await?;
-    remove_if_unused(connection, images).await.map(drop)
+pub(crate) async fn remove_unused(
+    connection: &Connection,
+    scope: &ImageScope,
+    repository: &str,
+) -> Result<()> {
+    let images = stored_in(connection, scope, repository).await?;
+    remove_if_unused(connection, scope, images).await.map(drop)
 }
 
 /// Like [`remove_unused`], but first waits for the dependents of a deleted workload, which still
 /// refer to its images. `lists` are the paths that list them. A failure is only noted.
 pub(crate) async fn remove_after_deletion(
     connection: &Connection,
+    scope: &ImageScope,
     repository: &str,
     lists: &[String],
 ) {
     let removal = async {
-        let images = stored_in(connection, repository).await?;
+        let images = stored_in(connection, scope, repository).await?;
         if images.is_empty() {
             return Ok(());
         }
@@ -196,7 +206,7 @@ pub(crate) async fn remove_after_deletion(
             let are_gone = connection.until(path, DELETION_WAIT, <[Value]>::is_empty);
             ensure!(are_gone.await?, "their pods are still stopping");
         }
-        remove_if_unused(connection, images).await.map(drop)
+        remove_if_unused(connection, scope, images).await.map(drop)
     };
     if let Err(error) = removal.await {
         note(&format!(
@@ -205,8 +215,12 @@ pub(crate) async fn remove_after_deletion(
     }
 }
 
-async fn stored_in(connection: &Connection, repository: &str) -> Result<Vec<String>> {
-    let images = image::stored(connection).await?;
+async fn stored_in(
+    connection: &Connection,
+    scope: &ImageScope,
+    repository: &str,
+) -> Result<Vec<String>> {
+    let images = scope.list(connection).await?;
     let names = images.into_iter().map(|image| image.name);
     Ok(names.filter(|name| is_in(repository, name)).collect())
 }
@@ -219,11 +233,14 @@ pub(crate) fn is_in(repository: &str, image: &str) -> bool {
 }
 
 /// Asks the server to remove those of the images that are unused, and returns their names.
-async fn remove_if_unused(connection: &Connection, images: Vec<String>) -> Result<Vec<String>> {
+async fn remove_if_unused(
+    connection: &Connection,
+    scope: &ImageScope,
+    images: Vec<String>,
+) -> Result<Vec<String>> {
     let mut removed = Vec::new();
     for name in images {
-        let only = PruneParameters { name: Some(name) };
-        for record in connection.call(PruneImages, &only, &()).await?.removed {
+        for record in scope.prune(connection, Some(name)).await? {
             untag_if_held(&record).await;
             removed.push(record.name);
         }

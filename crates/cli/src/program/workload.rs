@@ -6,12 +6,14 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use coracle::cli::WAIT_MAX;
 use coracle::{ApplyOptions, ClusterResult, Manifest};
+use coracle_api::cluster::images::namespace_of_image;
 use coracle_api::name::dns_1035_label;
 use coracle_api::typed::{self, AnyObject, ObjectList, Service};
 use coracle_api::well_known::{
     BUILT_IMAGE_HOST, DEV_IMAGE_HOST, MANAGED_BY_DEV, MANAGED_BY_LABEL, MANAGED_BY_RUN,
 };
 use coracle_compose::image_volumes::is_claim_of;
+use coracle_compose::main_container;
 use coracle_why::{Explanation, Verdict};
 use serde_json::Value;
 
@@ -20,6 +22,7 @@ use super::volumes::{ClaimMount, ImageVolumes};
 use crate::args::WorkloadOptions;
 use crate::connection::Connection;
 use crate::docker::LocalImage;
+use crate::image::ImageScope;
 use crate::manifest;
 use crate::object::{Object, collection, selection};
 use crate::terminal::{note, print_line};
@@ -58,11 +61,12 @@ impl Manager {
     }
 
     /// Returns the part of a program's image names that precedes the tag.
-    fn repository(self, name: &str) -> String {
-        match self {
-            Self::Run => format!("{BUILT_IMAGE_HOST}/{name}"),
-            Self::Dev => format!("{DEV_IMAGE_HOST}/{name}"),
-        }
+    fn repository(self, scope: &ImageScope, name: &str) -> String {
+        let host = match self {
+            Self::Run => BUILT_IMAGE_HOST,
+            Self::Dev => DEV_IMAGE_HOST,
+        };
+        scope.full_name(&format!("{host}/{name}"))
     }
 }
 
@@ -174,10 +178,20 @@ impl Identity<'_> {
     }
 
     /// Removes the images of a deleted program.
-    pub(crate) async fn remove_images(self, connection: &Connection) -> Result<()> {
+    pub(crate) async fn remove_images(
+        self,
+        connection: &Connection,
+        deleted: &Existing,
+    ) -> Result<()> {
         let lists = [self.list_of("ReplicaSet")?, self.list_of("Pod")?];
-        let repository = self.manager.repository(self.name);
-        images::remove_after_deletion(connection, &repository, &lists).await;
+        // An administrator may delete what a user of the namespace has run.
+        let deployed = main_container(deleted.get("Deployment")).image();
+        let scope = match namespace_of_image(deployed) {
+            Some(namespace) => ImageScope::Namespace(namespace.to_owned()),
+            None => ImageScope::for_imports(connection, self.namespace).await?,
+        };
+        let repository = self.manager.repository(&scope, self.name);
+        images::remove_after_deletion(connection, &scope, &repository, &lists).await;
         Ok(())
     }
 
@@ -222,6 +236,8 @@ pub(crate) struct Workload<'a> {
     pub(crate) image_volumes: Option<ImageVolumes>,
     /// The digest of an imported image, whose name stays the same when it is imported again.
     pub(crate) digest: Option<String>,
+    /// Where the program's images go.
+    pub(crate) scope: ImageScope,
 }
 
 impl<'a> Workload<'a> {
@@ -250,6 +266,7 @@ impl<'a> Workload<'a> {
             keeps_mounts: false,
             image_volumes: None,
             digest: None,
+            scope: ImageScope::Cluster,
         })
     }
 
@@ -262,13 +279,15 @@ impl<'a> Workload<'a> {
     }
 
     pub(crate) fn repository(&self) -> String {
-        self.manager.repository(&self.name)
+        self.manager.repository(&self.scope, &self.name)
     }
 
     /// Adapts the workload to a program, and returns the name of its image.
     pub(crate) async fn prepare(&mut self, program: &Program) -> Result<String> {
         if let Some(image) = program.container() {
             self.is_built_container = true;
+            // A namespace has no container images, but a member may use this machine's Engine.
+            self.scope = ImageScope::Cluster;
             self.adapt_to(image).await?;
         } else {
             self.image_volumes = Some(ImageVolumes::default());
@@ -329,13 +348,13 @@ impl<'a> Workload<'a> {
         });
         let objects = Manifest::from_objects(objects)?;
         if let Some(program) = program
-            && let Some(record) = program.import(connection, image).await?
+            && let Some(record) = program.import(connection, &self.scope, image).await?
         {
             image::print_imported(&record);
         }
         if let Err(error) = manifest::apply(connection, &objects).await {
             if program.is_some() {
-                images::undo_import(connection, image).await;
+                images::undo_import(connection, &self.scope, image).await;
             }
             return Err(error);
         }
@@ -355,7 +374,7 @@ impl<'a> Workload<'a> {
             );
         }
         if program.is_some()
-            && let Some(warning) = image::missing_imports(connection, image).await
+            && let Some(warning) = image::missing_imports(connection, &self.scope, image).await
         {
             print_line(&warning);
         }

@@ -43,9 +43,10 @@ pub use self::backups::{
 pub use self::departures::Departures;
 pub(crate) use self::image_copies::write_image;
 pub use self::image_copies::{
-    ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Import, ImportTimes, Imports,
-    LocalImage, NodeImage, PluginImages, ReconcileImage, RemoveImage, RemoveUnusedImages, Resume,
-    StoreCall, StoreResult, Trigger, listed_image, needing_image, prunable_imports,
+    DisplacedImage, ImageCall, ImageCopies, ImageError, ImageSource, ImageSpace, ImageTask, Import,
+    ImportTimes, Imports, LocalImage, NodeImage, PluginImages, ReconcileImage, RemoveImage,
+    RemoveUnusedImages, Resume, StoreCall, StoreResult, Trigger, UploadedImage, displaced_images,
+    listed_image, needing_image, prunable_imports,
 };
 pub use self::manager::{Input, Job, MemberManager, Output};
 pub use self::misplaced_pods::MisplacedPods;

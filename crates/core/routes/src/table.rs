@@ -266,15 +266,21 @@ routes! {
     PruneImages: DELETE "/images/unused" (PruneParameters, NoBody) -> Json<PrunedImages> {
         slot: Slot::Stream,
     }
+    /// Describes one image of the namespace, if the request has a query.
+    InspectNamespaceImage: GET "/namespaces/{namespace}/images"
+        (NamespaceImageParameters, NoBody) -> Json<ImageDetails> {
+        permission: Permission::Images { verb: "list" },
+        needs_query: true,
+    }
     /// Lists the images that belong to a namespace.
     ListNamespaceImages: GET "/namespaces/{namespace}/images"
         (NamespaceParameters, NoBody) -> Json<ImageList> {
         permission: Permission::Images { verb: "list" },
     }
-    /// Imports a WebAssembly binary that only the pods of one namespace may run.
+    /// Imports a WebAssembly program, or an OCI archive of one, that only one namespace may run.
     ///
-    /// The response has the name for a pod's `image`. An image that would exceed the namespace's
-    /// quota is refused with 403.
+    /// The response has the name for a pod's `image`. At the namespace's quota, the oldest images
+    /// that are not in use make room. If they cannot, the image is refused with 403.
     ImportNamespaceImage: PUT "/namespaces/{namespace}/images"
         (NamespaceImageParameters, Binary) -> Json<ImportedImage> {
         permission: Permission::Images { verb: "update" },
@@ -286,6 +292,12 @@ routes! {
     /// An image that a workload needs is refused with 409.
     RemoveNamespaceImage: DELETE "/namespaces/{namespace}/images"
         (NamespaceImageRemovalParameters, NoBody) -> Json<Empty> {
+        permission: Permission::Images { verb: "delete" },
+        slot: Slot::Stream,
+    }
+    /// Removes the images of a namespace that no pod and no pod template refers to.
+    PruneNamespaceImages: DELETE "/namespaces/{namespace}/images/unused"
+        (NamespacePruneParameters, NoBody) -> Json<PrunedImages> {
         permission: Permission::Images { verb: "delete" },
         slot: Slot::Stream,
     }

@@ -300,6 +300,12 @@ mod wasm {
             incoming?.finish().await.map_err(|error| refused(&error))
         }
 
+        /// Returns the size that the record of an import would have.
+        pub fn measure(&self, name: &str, file: &[u8]) -> Result<u64, Status> {
+            let size = self.runtime()?.images().measure(name, file);
+            size.map_err(|error| refused(&error))
+        }
+
         pub fn import(&self, name: &str, file: &Received) -> Result<ImageRecord, Status> {
             let mut imported = Err(no_store());
             for store in self.of_stopped_nodes() {
@@ -688,6 +694,10 @@ impl Images {
         _size: Option<u64>,
         _chunks: C,
     ) -> Result<Received, Status> {
+        Err(no_store())
+    }
+
+    pub fn measure(&self, _name: &str, _file: &[u8]) -> Result<u64, Status> {
         Err(no_store())
     }
 

@@ -153,6 +153,14 @@ impl Error {
         }
     }
 
+    /// Returns a closure for `map_err` that wraps a failure to unpack an archive.
+    pub(crate) fn in_archive(name: &str) -> impl FnOnce(UnpackError) -> Self {
+        move |reason| Self::Archive {
+            name: name.to_owned(),
+            reason,
+        }
+    }
+
     /// Returns a closure for `map_err` that wraps a refused loan.
     pub(crate) fn no_memory(name: &str) -> impl FnOnce(Exhausted) -> Self {
         move |cause| Self::NoMemory {

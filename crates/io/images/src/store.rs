@@ -221,6 +221,26 @@ impl ImageStore {
         self.add(name, bytes.into(), Importer::new(&loan), |_| Ok(()), |_| ())
     }
 
+    /// Returns the [`Image::stored_size`] that an import of these bytes would have, and stores
+    /// nothing. For the text format, it returns the size of the text.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bytes are an archive that cannot be unpacked.
+    pub fn measure(&self, name: &str, bytes: &[u8]) -> Result<u64, Error> {
+        let Some(archive) = Archive::open(bytes) else {
+            return Ok(bytes.len() as u64);
+        };
+        // Layers may be compressed and have hard links, so only unpacking them tells.
+        let unpacked = archive.unpack(&self.unpacking());
+        let (program, _, files) = unpacked.map_err(Error::in_archive(name))?;
+        let size = match program {
+            Program::Layer(bytes) => bytes.len() as u64,
+            Program::File(file) => file.as_file().metadata().map_err(Error::Temporary)?.len(),
+        };
+        Ok(size + files.map_or(0, |unpacked| unpacked.files.size))
+    }
+
     fn add(
         &self,
         name: &str,
@@ -238,14 +258,11 @@ impl ImageStore {
             size => Err(Error::too_large(name, size, IMAGE_SIZE_MAX)),
         };
         check_size(&source)?;
-        let in_archive = |reason| Error::Archive {
-            name: name.to_owned(),
-            reason,
-        };
         let (program, config, files, archive) = match Archive::open(source.bytes) {
             Some(archive) => {
-                let (program, config, files) =
-                    archive.unpack(&self.unpacking()).map_err(in_archive)?;
+                let (program, config, files) = archive
+                    .unpack(&self.unpacking())
+                    .map_err(Error::in_archive(name))?;
                 (Some(program), config, files, Some(source.digest()?))
             }
             None => (None, ImageConfig::default(), None, None),

@@ -11,11 +11,12 @@ use tempfile::TempDir;
 
 use super::Dev;
 use crate::connection::{self, Connection};
+use crate::image::ImageScope;
 use crate::kubeconfig::{self, Entry, Owner};
 use crate::member_options::{Docker, HostNetwork, Up};
 use crate::program::images::untag_if_held;
 use crate::terminal::{note, print_line};
-use crate::{image, manifest, member};
+use crate::{manifest, member};
 
 /// The temporary cluster takes any free port.
 const UP: [&str; 3] = ["--memory", "--listen=0", "--ingress-https=off"];
@@ -128,7 +129,10 @@ impl DevCluster {
 
     pub(super) async fn stop(self) {
         if let Some(temporary) = self.temporary {
-            let images = image::stored(&self.connection).await.unwrap_or_default();
+            let images = ImageScope::Cluster
+                .list(&self.connection)
+                .await
+                .unwrap_or_default();
             // A temporary cluster has nothing to save.
             let _ = temporary.cluster.shutdown().await;
             // Docker Engine outlives the cluster, and keeps an image while a container uses it.

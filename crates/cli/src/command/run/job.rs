@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::connection::{Connection, JSON, RETRY, Watch};
 use crate::failure::WithExitCode;
-use crate::image;
+use crate::image::{self, ImageScope};
 use crate::object::{Object, collection, selection};
 use crate::program::images::{self, Program};
 use crate::program::workload::{CLAIM, Workload, wait};
@@ -24,14 +24,15 @@ pub(super) async fn run(
     program: Option<&Program>,
 ) -> Result<()> {
     let namespace = workload.namespace;
+    let scope = &workload.scope;
     let existing = workload.existing(connection).await?;
     workload.check_claims(&existing)?;
     let mut objects = workload.job_objects(image, &existing);
     workload.check_is_ours(&objects, &existing)?;
     objects.retain(|object| AnyObject(object).kind() != CLAIM || existing.find(object).is_null());
     if let Some(program) = program {
-        program.import(connection, image).await?;
-        if let Some(warning) = image::missing_imports(connection, image).await {
+        program.import(connection, scope, image).await?;
+        if let Some(warning) = image::missing_imports(connection, scope, image).await {
             note(&warning);
         }
     }
@@ -39,13 +40,14 @@ pub(super) async fn run(
         Ok(name) => name,
         Err(error) => {
             if program.is_some() {
-                images::undo_import(connection, image).await;
+                images::undo_import(connection, scope, image).await;
             }
             return Err(error);
         }
     };
     let imported = program.map(|program| Imported {
         program,
+        scope,
         repository: workload.repository(),
     });
     finish(connection, namespace, &name, imported).await
@@ -54,6 +56,7 @@ pub(super) async fn run(
 /// A program that was imported for one run.
 pub(super) struct Imported<'a> {
     program: &'a Program,
+    scope: &'a ImageScope,
     repository: String,
 }
 
@@ -64,13 +67,12 @@ pub(super) async fn finish(
     name: &str,
     imported: Option<Imported<'_>>,
 ) -> Result<()> {
-    let program = imported.as_ref().map(|imported| imported.program);
     let selector = format!("batch.kubernetes.io/job-name={name}");
     let pods = selection("Pod", namespace, &selector)?;
     let job = Object::new("Job", namespace, name)?;
     // A hangup must not delete the Job, because listening for it would override `nohup`.
     let outcome = tokio::select! {
-        outcome = follow(connection, namespace, &job, &pods, program) => outcome,
+        outcome = follow(connection, namespace, &job, &pods, imported.as_ref()) => outcome,
         () = interrupted() => Err(anyhow!("{job} was interrupted")),
     };
 
@@ -82,7 +84,8 @@ pub(super) async fn finish(
     if let Err(error) = deleted {
         note(&format!("Cannot delete {job}: {error}"));
     } else if let Some(imported) = imported {
-        images::remove_after_deletion(connection, &imported.repository, &[pods]).await;
+        images::remove_after_deletion(connection, imported.scope, &imported.repository, &[pods])
+            .await;
     }
     match outcome? {
         0 => Ok(()),
@@ -122,12 +125,12 @@ async fn follow(
     namespace: &str,
     job: &Object,
     pods: &str,
-    program: Option<&Program>,
+    imported: Option<&Imported<'_>>,
 ) -> Result<i64> {
     let mut watch = connection.watch(pods);
     watch.changed().await?;
     tokio::select! {
-        started = until_started(connection, &mut watch, program) => started?,
+        started = until_started(connection, &mut watch, imported) => started?,
         verdict = wait(connection, job) => {
             // The Job may have ended before the watch shows its start.
             let list = connection.get(pods).await?;
@@ -135,7 +138,7 @@ async fn follow(
                 verdict?.with_context(|| format!("{job} did not finish"))?;
                 bail!("the pod of {job} is gone");
             }
-            until_started(connection, &mut watch, program).await?;
+            until_started(connection, &mut watch, imported).await?;
         }
     }
     let name = Pod(&watch.objects()[0]).metadata().name();
@@ -184,15 +187,15 @@ fn has_started(pods: &[Value]) -> bool {
 async fn until_started(
     connection: &Connection,
     watch: &mut Watch,
-    program: Option<&Program>,
+    imported: Option<&Imported<'_>>,
 ) -> Result<()> {
     while !has_started(watch.objects()) {
         // Another run that ends just as this one starts can mistake its image for an unused one.
         if state_of(watch.objects()).waiting().reason() == "ErrImageNeverPull"
-            && let Some(program) = program
+            && let Some(Imported { program, scope, .. }) = imported
             && let Some(container) = Pod(&watch.objects()[0]).spec().containers().next()
         {
-            images::import_if_missing(connection, container.image(), program).await?;
+            images::import_if_missing(connection, scope, container.image(), program).await?;
         }
         // That can happen again without a change of the pod.
         tokio::time::timeout(RETRY, watch.changed())

@@ -10,7 +10,9 @@ use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::percent;
-use crate::well_known::{DEV_IMAGE_HOST, NAMESPACE_IMAGE_HOST, PLUGIN_IMAGE_HOST};
+use crate::well_known::{
+    BUILT_IMAGE_HOST, DEV_IMAGE_HOST, NAMESPACE_IMAGE_HOST, PLUGIN_IMAGE_HOST,
+};
 use crate::{GroupResource, Object, ObjectKey};
 
 /// The resource that stores the image list. Each object has a [`ClusterImage`] as its `spec`.
@@ -33,7 +35,24 @@ pub fn is_plugin_image(canonical: &str) -> bool {
 
 /// Whether a name is that of an image that `coracle dev` has built.
 pub fn is_dev_image(name: &str) -> bool {
-    path_at(DEV_IMAGE_HOST, name).is_some()
+    path_at(DEV_IMAGE_HOST, without_namespace(name)).is_some()
+}
+
+/// Whether a name is that of an image that `coracle run` or a Compose project has built.
+pub fn is_built_image(name: &str) -> bool {
+    path_at(BUILT_IMAGE_HOST, without_namespace(name)).is_some()
+}
+
+/// Returns the full name of a namespace's image. `name` may be that already.
+pub fn image_in_namespace(namespace: &str, name: &str) -> String {
+    let prefix = format!("{NAMESPACE_IMAGE_HOST}/{namespace}/");
+    format!("{prefix}{}", name.strip_prefix(&prefix).unwrap_or(name))
+}
+
+/// Undoes [`image_in_namespace`]. Any other name stays as it is.
+fn without_namespace(name: &str) -> &str {
+    let parts = path_at(NAMESPACE_IMAGE_HOST, name).and_then(|path| path.split_once('/'));
+    parts.map_or(name, |(_, rest)| rest)
 }
 
 /// Returns the namespace that an image belongs to, or `None` if all namespaces may use it. The name
@@ -42,6 +61,12 @@ pub fn namespace_of_image(name: &str) -> Option<&str> {
     let path = path_at(NAMESPACE_IMAGE_HOST, name).or_else(|| path_at(PLUGIN_IMAGE_HOST, name))?;
     let (namespace, _) = path.split_once('/')?;
     Some(namespace)
+}
+
+/// Whether an image is among those that a namespace's users manage, and that its quota counts. The
+/// images of plugins are not, because their host manages them.
+pub fn is_upload_to(namespace: &str, name: &str) -> bool {
+    namespace_of_image(name) == Some(namespace) && !is_plugin_image(name)
 }
 
 /// Returns what follows the host and its slash in an image's name, if the name has this host.
@@ -132,5 +157,20 @@ impl ClusterImage {
             .iter()
             .filter(|(_, copy)| copy.checksum == self.version.checksum)
             .map(|(node, _)| node.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_images_of_run_and_dev_are_recognized_in_a_namespace_too() {
+        let of_dev = image_in_namespace("shop", "dev.coracle.dev/web:1");
+        let of_run = image_in_namespace("shop", "coracle.local/web:1");
+        assert!(is_dev_image(&of_dev) && !is_built_image(&of_dev));
+        assert!(is_built_image(&of_run) && !is_dev_image(&of_run));
+        assert!(is_built_image("coracle.local/web:1"));
+        assert!(!is_built_image(&image_in_namespace("shop", "web:1")));
     }
 }

@@ -5,6 +5,7 @@
 //! [`NodeImage`] do the work; the driver also runs one for each import, and before each pull.
 
 mod entry;
+mod room;
 mod task;
 mod unused;
 
@@ -28,6 +29,7 @@ use super::{
 use crate::MEMBERS;
 
 pub use self::entry::{ReconcileImage, RemoveImage, StoreCall, StoreResult};
+pub use self::room::{DisplacedImage, ImageSpace, UploadedImage, displaced_images};
 pub use self::task::{ImageError, ImageSource, ImageTask, NodeImage, Resume};
 pub use self::unused::{
     Import, ImportTimes, Imports, PluginImages, RemoveUnusedImages, needing_image, prunable_imports,

@@ -1,5 +1,6 @@
 mod backups;
 mod conversion;
+mod image_room;
 mod images;
 mod restores;
 mod retention;

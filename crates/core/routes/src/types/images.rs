@@ -62,7 +62,7 @@ pub struct ImportedImage {
     /// The stored image.
     #[serde(flatten)]
     pub record: ImageRecord,
-    /// Why the image has fewer copies than it should.
+    /// Why the image has fewer copies than it should, or which rollbacks it has cost.
     pub warning: Option<String>,
 }
 
@@ -104,6 +104,16 @@ pub struct NamespaceImageRemovalParameters {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneParameters {
+    /// The only image to consider. The prune then does not wait for a workload that may follow.
+    pub name: Option<String>,
+}
+
+/// Selects the images of a namespace's prune.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NamespacePruneParameters {
+    /// The namespace.
+    pub namespace: String,
     /// The only image to consider. The prune then does not wait for a workload that may follow.
     pub name: Option<String>,
 }

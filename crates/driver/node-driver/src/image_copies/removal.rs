@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::cluster::images::is_upload_to;
 use coracle_api::{Reason, Status};
 use coracle_credentials::keyring::Client;
 use coracle_engine::member_controller::{
@@ -87,10 +88,15 @@ impl ImageRemover {
     }
 
     /// Removes the imported images that no pod and no pod template refers to, and returns them.
+    /// With a `namespace`, it considers only the uploads to that.
     ///
     /// A caller that gives the name of the `only` image to consider has finished with that image,
     /// so the prune does not wait for a workload to follow.
-    pub async fn prune(&self, only: Option<&str>) -> Result<Vec<ImageRecord>, Status> {
+    pub async fn prune(
+        &self,
+        namespace: Option<&str>,
+        only: Option<&str>,
+    ) -> Result<Vec<ImageRecord>, Status> {
         let replica = &self.copies.link.replica;
         replica.check_is_full()?;
         replica.read().await?;
@@ -99,6 +105,7 @@ impl ImageRemover {
         let only = only.map_err(|error| Status::bad_request(error.to_string()))?;
         let mut unused = prunable_imports(&replica.view(), &stored, replica.now().wall);
         unused.retain(|name, _| only.as_ref().is_none_or(|only| name == only));
+        unused.retain(|name, _| namespace.is_none_or(|namespace| is_upload_to(namespace, name)));
         if unused.is_empty() {
             return Ok(Vec::new());
         }
@@ -183,7 +190,8 @@ impl ImageRemover {
         Ok(())
     }
 
-    async fn import_times(&self) -> Result<ImportTimes, Status> {
+    /// Returns when each imported image was last stored in this process.
+    pub async fn import_times(&self) -> Result<ImportTimes, Status> {
         self.with_images(Images::import_times).await
     }
 

@@ -81,7 +81,7 @@ impl HttpServer {
         name: Option<String>,
     ) -> BoxFuture<'static, Result<Vec<ImageRecord>, Status>> {
         let remover = self.image_remover(credential);
-        Box::pin(async move { remover.prune(name.as_deref()).await })
+        Box::pin(async move { remover.prune(None, name.as_deref()).await })
     }
 
     pub fn image_remover(&self, credential: Option<&Credential>) -> ImageRemover {

@@ -342,9 +342,11 @@ impl<'a> Incoming<'a> {
             RouteId::ListKeptVersions => self.list_kept_versions().await?,
             RouteId::PurgeKeptFiles => self.purge_kept_files().await?,
             RouteId::CancelClaimDeletion => self.cancel_claim_deletion().await?,
+            RouteId::InspectNamespaceImage => self.inspect_namespace_image().await?,
             RouteId::ListNamespaceImages => self.list_namespace_images().await?,
             RouteId::ImportNamespaceImage => self.import_namespace_image(bytes).await?,
             RouteId::RemoveNamespaceImage => self.remove_namespace_image().await?,
+            RouteId::PruneNamespaceImages => self.prune_namespace_images().await?,
             RouteId::OfferImage
             | RouteId::ReadImage
             | RouteId::ReadVolume

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api::well_known::BUILT_IMAGE_HOST;
+use coracle_api::cluster::images::is_built_image;
 use coracle_images::Image;
 use coracle_os::task::spawn_blocking;
 use coracle_runtime::budget::Owner;
@@ -94,9 +94,7 @@ impl Compiler {
     /// Lets the optimization of a program of `coracle run` finish, although its image is about to
     /// be removed. That cancels any earlier such optimization. This blocks.
     pub(crate) fn keep_optimizing(&self, image: &Image) {
-        let host = image.name.split('/').next();
-        if host != Some(BUILT_IMAGE_HOST) || !self.optimizations.0.lock().is_pending(&image.digest)
-        {
+        if !is_built_image(&image.name) || !self.optimizations.0.lock().is_pending(&image.digest) {
             return;
         }
         let Ok(contents) = self.images.contents(&image.digest) else {

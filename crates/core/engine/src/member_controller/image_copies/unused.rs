@@ -17,7 +17,7 @@ use coracle_api::resources::{
     CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, POD_TEMPLATES,
     PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS,
 };
-use coracle_api::typed::Job;
+use coracle_api::typed::{Job, Workload};
 use coracle_api::workload::pod;
 use coracle_api::{GroupResource, Object, ObjectKey, Status};
 use coracle_base::{Collect as _, Timestamp};
@@ -30,9 +30,9 @@ use super::listed_image;
 use crate::member_controller::{Context, MemberController, Requeue, Step};
 use crate::update::{Attempt, Decision, Policy, Update};
 
-/// How long a plugin's image may stay unused. It covers the time from the import to the creation of
-/// the Deployment, which includes a compilation.
-const GRACE_PERIOD: Duration = Duration::from_mins(10);
+/// How long a new image is safe from an automatic removal. It covers the time from the import to the
+/// creation of the Deployment, which for a plugin includes a compilation.
+pub(super) const GRACE_PERIOD: Duration = Duration::from_mins(10);
 /// The interval between two checks of [`PluginImages`], each of which may read every workload.
 const CHECK_INTERVAL: Duration = Duration::from_mins(5);
 /// How many checks in a row must have found an image unused before the next one removes it. Checks
@@ -69,6 +69,15 @@ impl Referrer {
             fields: WORKLOAD,
             spec: "/spec/template/spec",
         }
+    }
+
+    /// Returns the canonical names of an object's images.
+    fn images(&self, object: &Object) -> Vec<String> {
+        let fields = object.fields(self.fields);
+        let named = fields.pointer(self.spec).into_iter().flat_map(pod::images);
+        named
+            .filter_map(|image| canonical_image_name(image).ok())
+            .collect()
     }
 }
 
@@ -136,12 +145,8 @@ fn retain_unused<T>(view: &View, images: &mut BTreeMap<String, T>) {
             if images.is_empty() {
                 return;
             }
-            let fields = object.fields(referrer.fields);
-            let named = fields.pointer(referrer.spec).into_iter();
-            for image in named.flat_map(pod::images) {
-                if let Ok(name) = canonical_image_name(image) {
-                    images.remove(&name);
-                }
+            for name in referrer.images(object) {
+                images.remove(&name);
             }
         }
     }
@@ -150,19 +155,59 @@ fn retain_unused<T>(view: &View, images: &mut BTreeMap<String, T>) {
 /// Returns a workload or a pod that needs an image to start a container, now or after a rollback.
 /// Unlike a prune, this passes over the objects that have finished or are being deleted.
 pub fn needing_image<'a>(view: &'a View, name: &str) -> Option<&'a Object> {
-    let is_it = |image: &str| canonical_image_name(image).is_ok_and(|it| it == name);
     REFERRERS.iter().find_map(|referrer| {
         let objects = view.list(&referrer.resource, namespace_of_image(name));
-        let naming = objects.filter(|object| {
-            let fields = object.fields(referrer.fields);
-            let named = fields.pointer(referrer.spec).into_iter();
-            named.flat_map(pod::images).any(is_it)
-        });
-        naming
-            .filter(|object| !object.is_terminating() && !has_finished(object))
+        objects
+            .filter(|object| referrer.images(object).iter().any(|it| it == name))
+            .find(|object| may_start_containers(view, object))
             .map(|object| view.workload_of(object))
-            .find(|top| !top.is_terminating() && !has_lost_controller(view, top))
     })
+}
+
+/// When an image is needed, from the least to the most urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Need {
+    AfterRollback,
+    Now,
+}
+
+/// Like [`needing_image`], for all the images that the objects of a namespace name.
+pub(super) fn needs_in(view: &View, namespace: &str) -> BTreeMap<String, Need> {
+    let mut needs = BTreeMap::new();
+    for referrer in &REFERRERS {
+        let objects = view.list(&referrer.resource, Some(namespace));
+        for object in objects.filter(|object| may_start_containers(view, object)) {
+            let need = if is_only_a_revision(object) {
+                Need::AfterRollback
+            } else {
+                Need::Now
+            };
+            for name in referrer.images(object) {
+                let known = needs.entry(name).or_insert(need);
+                *known = need.max(*known);
+            }
+        }
+    }
+    needs
+}
+
+/// Whether an object only records a version of its workload. The workload itself names the images
+/// of the current one.
+fn is_only_a_revision(object: &Object) -> bool {
+    let resource = &object.key().resource;
+    if *resource == REPLICA_SETS {
+        return object.metadata().controller().is_some()
+            && Workload(&object.value(None)).spec().replicas() == Some(0);
+    }
+    *resource == CONTROLLER_REVISIONS
+}
+
+fn may_start_containers(view: &View, object: &Object) -> bool {
+    let top = view.workload_of(object);
+    !object.is_terminating()
+        && !has_finished(object)
+        && !top.is_terminating()
+        && !has_lost_controller(view, top)
 }
 
 fn has_finished(object: &Object) -> bool {

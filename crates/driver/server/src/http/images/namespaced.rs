@@ -6,12 +6,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_api::cluster::images::{IMAGES, is_plugin_image, namespace_of_image};
+use coracle_api::cluster::images::{IMAGES, image_in_namespace, is_upload_to};
 use coracle_api::resources::NAMESPACES;
-use coracle_api::well_known::{IMAGE_QUOTA_ANNOTATION, NAMESPACE_IMAGE_HOST};
+use coracle_api::well_known::IMAGE_QUOTA_ANNOTATION;
 use coracle_api::{ObjectKey, Quantity, Status};
 use coracle_credentials::keyring::Credential;
-use coracle_node_driver::images::{ImageRecord, is_archive, with_imported};
+use coracle_engine::member_controller::{
+    DisplacedImage, ImageSpace, UploadedImage, displaced_images, listed_image,
+};
+use coracle_node_driver::image_copies::ImageRemover;
+use coracle_node_driver::images::{ImageRecord, is_for_docker, with_imported};
 use coracle_routes::types::{ImportedImage, NamespaceImageParameters};
 use coracle_runtime::canonical_image_name;
 
@@ -29,25 +33,28 @@ enum Refusal {
     Terminating,
     #[error("the namespace's annotation {IMAGE_QUOTA_ANNOTATION} is not a size such as 512Mi")]
     InvalidQuota,
-    #[error("exceeded quota: the namespace has {NAMESPACE_IMAGES_MAX} images; remove one first")]
+    #[error(
+        "exceeded quota: the namespace has {NAMESPACE_IMAGES_MAX} images that are in use or were \
+         just uploaded; remove one first"
+    )]
     TooMany,
     #[error(
-        "exceeded quota: requested: {requested} bytes, used: {used} bytes, limited: {quota} bytes; \
-         remove an image, or have the namespace's annotation {IMAGE_QUOTA_ANNOTATION} raised"
+        "exceeded quota: requested: {size} bytes, limited: {quota} bytes; have the namespace's \
+         annotation {IMAGE_QUOTA_ANNOTATION} raised"
     )]
-    TooLarge {
-        requested: u64,
-        used: u64,
-        quota: u64,
-    },
+    TooLarge { size: u64, quota: u64 },
+    #[error(
+        "exceeded quota: requested: {size} bytes, in use or just uploaded: {used} bytes, limited: \
+         {quota} bytes; remove an image, or have the namespace's annotation \
+         {IMAGE_QUOTA_ANNOTATION} raised"
+    )]
+    Full { size: u64, used: u64, quota: u64 },
 }
 
 /// Returns the canonical name of an image. Whatever the client has sent, it is in the namespace.
-pub(in crate::http) fn full_name(image: &NamespaceImageParameters) -> Result<String, Status> {
-    let prefix = format!("{NAMESPACE_IMAGE_HOST}/{}/", image.namespace);
-    let name = image.name.strip_prefix(&prefix).unwrap_or(&image.name);
+pub(in crate::http) fn full_name(namespace: &str, name: &str) -> Result<String, Status> {
     // Nothing would check a digest in the name against the contents.
-    let canonical = canonical_image_name(&format!("{prefix}{name}")).ok();
+    let canonical = canonical_image_name(&image_in_namespace(namespace, name)).ok();
     canonical
         .filter(|canonical| !canonical.contains('@'))
         .ok_or_else(|| Status::bad_request("the query must have an image's name, such as web:v1"))
@@ -63,9 +70,7 @@ pub(in crate::http) async fn list(
     // without a node has no store.
     let stored = copies.blocking(move || stores.list()).await?;
     let mut images = with_imported(stored.unwrap_or_default(), copies.list());
-    images.retain(|image| namespace_of_image(&image.name) == Some(namespace));
-    // Their host manages the images of plugins, which must not use up the quota for uploads.
-    images.retain(|image| !is_plugin_image(&image.name));
+    images.retain(|image| is_upload_to(namespace, &image.name));
     Ok(images)
 }
 
@@ -75,34 +80,124 @@ pub(in crate::http) async fn import(
     bytes: Bytes,
     credential: Option<&Credential>,
 ) -> Result<ImportedImage, Status> {
-    let name = full_name(image)?;
-    // An archive takes more space than its record says, and one for Docker may replace other names.
-    if !bytes.starts_with(b"\0asm") || is_archive(&bytes) {
+    let name = full_name(&image.namespace, &image.name)?;
+    // An archive for Docker may replace other names.
+    if is_for_docker(&bytes) {
         return Err(Status::bad_request(
-            "the image of a namespace must be a WebAssembly module or component in the binary format",
+            "the image of a namespace must be WebAssembly, or an uncompressed OCI archive of it; \
+             a container image needs a registry or an administrator",
         ));
     }
-    let copies = server.api.copies();
-    let lock = copies.lock_namespace(&image.namespace).await;
-    // The quota counts every import that any member has acknowledged.
-    server.replica.read().await?;
-    let quota = quota_of(server, &image.namespace, &name)?;
-    let mut others = list(server, &image.namespace).await?;
-    others.retain(|other| other.name != name);
-    check_quota(&others, bytes.len() as u64, quota).map_err(|cause| forbidden(&name, &cause))?;
-
-    let client = server.api.client(credential);
-    let server = Arc::clone(server);
+    let lock = server.api.copies().lock_namespace(&image.namespace).await;
+    let upload = Upload {
+        server: Arc::clone(server),
+        remover: server.image_remover(credential),
+        namespace: image.namespace.clone(),
+        name,
+    };
     // The store finishes an import even if the client leaves. A task keeps the lock until then, or
     // the next import would not count this one.
     let task = coracle_os::task::spawn(async move {
         let _lock = lock;
-        let store = upload::store(&server, &name, bytes);
-        copies.import(client, &name, store).await
+        Box::pin(upload.run(bytes)).await
     });
-    let (record, warning) = task.await.map_err(Status::internal)??;
-    let warning = warning.as_ref().map(ToString::to_string);
-    Ok(ImportedImage { record, warning })
+    task.await.map_err(Status::internal)?
+}
+
+/// An import into a namespace whose lock is held.
+struct Upload {
+    server: Arc<HttpServer>,
+    remover: ImageRemover,
+    namespace: String,
+    /// The image's canonical name.
+    name: String,
+}
+
+impl Upload {
+    async fn run(&self, bytes: Bytes) -> Result<ImportedImage, Status> {
+        let copies = &self.remover.copies;
+        let stores = Arc::clone(&self.server.images);
+        let name = self.name.clone();
+        let file = bytes.clone();
+        let measuring = copies.blocking(move || stores.measure(&name, &file));
+        let size = measuring.await??;
+        // Nothing is removed yet, because the store may refuse the file.
+        self.displaced(size).await?;
+
+        let store = upload::store(&self.server, &self.name, bytes);
+        let client = self.remover.client.clone();
+        let (record, warning) = Box::pin(copies.import(client, &self.name, store)).await?;
+        let mut warnings = Vec::from_iter(warning.as_ref().map(ToString::to_string));
+        // The image is stored, whatever happens here. The next upload makes up for a failure.
+        if let Err(status) = Box::pin(self.make_room(record.size, &mut warnings)).await {
+            warnings.push(format!(
+                "no room was made for the image: {}",
+                status.message
+            ));
+        }
+        let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
+        Ok(ImportedImage { record, warning })
+    }
+
+    /// Removes other images until this one fits. It chooses them anew, because a workload may have
+    /// begun to use one during the import.
+    async fn make_room(&self, size: u64, warnings: &mut Vec<String>) -> Result<(), Status> {
+        for image in self.displaced(size).await? {
+            let name = &image.name;
+            self.remover.remove(name, None).await?;
+            tracing::info!(
+                image = name,
+                upload = self.name,
+                "removed an image to make room"
+            );
+            if image.is_for_rollback {
+                warnings.push(format!(
+                    "{name} was removed to stay within the namespace's quota, so upload it again \
+                     before a rollback to it"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the images that must go if this one has `size` bytes, or a 403 if it cannot fit.
+    async fn displaced(&self, size: u64) -> Result<Vec<DisplacedImage>, Status> {
+        let replica = &self.server.replica;
+        // The quota counts every import that any member has acknowledged.
+        replica.read().await?;
+        let quota = quota_of(&self.server, &self.namespace, &self.name)?;
+        let refuse = |refusal: Refusal| forbidden(&self.name, &refusal);
+        let too_large = Refusal::TooLarge { size, quota };
+        let allowed = ImageSpace {
+            images: NAMESPACE_IMAGES_MAX - 1,
+            bytes: quota.checked_sub(size).ok_or_else(|| refuse(too_large))?,
+        };
+        let others = self.others().await?;
+        let now = replica.now().wall;
+        displaced_images(&replica.view(), &self.namespace, others, allowed, now).map_err(|kept| {
+            refuse(if kept.bytes > allowed.bytes {
+                let used = kept.bytes;
+                Refusal::Full { size, used, quota }
+            } else {
+                Refusal::TooMany
+            })
+        })
+    }
+
+    /// Returns the namespace's images, without the one that this upload replaces.
+    async fn others(&self) -> Result<Vec<UploadedImage>, Status> {
+        let records = list(&self.server, &self.namespace).await?;
+        let stored = self.remover.import_times().await?;
+        let view = self.server.replica.view();
+        let others = records.into_iter().filter_map(|record| {
+            let name = canonical_image_name(&record.name).ok()?;
+            let listed = listed_image(&view, &name).map(|entry| entry.since);
+            let since = listed.or_else(|| stored.get(&name).copied())?;
+            let size = record.size;
+            (name != self.name).then_some(UploadedImage { name, size, since })
+        });
+        Ok(others.collect())
+    }
 }
 
 /// Returns the quota in bytes of a namespace that may get the image `name`.
@@ -123,35 +218,18 @@ fn quota_of(server: &HttpServer, namespace: &str, name: &str) -> Result<u64, Sta
         .ok_or_else(|| forbidden(name, &Refusal::InvalidQuota))
 }
 
-fn check_quota(others: &[ImageRecord], requested: u64, quota: u64) -> Result<(), Refusal> {
-    if others.len() >= NAMESPACE_IMAGES_MAX {
-        return Err(Refusal::TooMany);
-    }
-    let used: u64 = others.iter().map(|image| image.size).sum();
-    if used + requested > quota {
-        return Err(Refusal::TooLarge {
-            requested,
-            used,
-            quota,
-        });
-    }
-    Ok(())
-}
-
 fn forbidden(name: &str, cause: &Refusal) -> Status {
     Status::forbidden(&IMAGES, name, cause.to_string())
 }
 
 #[cfg(test)]
 mod tests {
+    use coracle_api::cluster::images::namespace_of_image;
+
     use super::*;
 
     fn in_shop(name: &str) -> Option<String> {
-        let image = NamespaceImageParameters {
-            namespace: "shop".into(),
-            name: name.into(),
-        };
-        full_name(&image).ok()
+        full_name("shop", name).ok()
     }
 
     #[test]

@@ -7,12 +7,12 @@ use coracle_api::{ObjectKey, Status};
 use coracle_engine::update::CancelDeletion;
 use coracle_routes::table::{
     CancelClaimDeletion, CaptureVolumes, GetRoom, ImportImage, ImportNamespaceImage, InspectImage,
-    ListImages, ListKeptFiles, ListKeptVersions, ListNamespaceImages, ListVolumes, OfferImage,
-    PruneImages, PurgeKeptFiles, ReadImage, ReadVolume, RemoveImage, RemoveNamespaceImage, RouteId,
-    UploadVolume,
+    InspectNamespaceImage, ListImages, ListKeptFiles, ListKeptVersions, ListNamespaceImages,
+    ListVolumes, OfferImage, PruneImages, PruneNamespaceImages, PurgeKeptFiles, ReadImage,
+    ReadVolume, RemoveImage, RemoveNamespaceImage, RouteId, UploadVolume,
 };
 use coracle_routes::types::{
-    Empty, ImageList, ImageRemovalParameters, NameParameters, NamespaceImageParameters,
+    Empty, ImageList, ImageRemovalParameters, NameParameters, NamespacePruneParameters,
     PrunedImages,
 };
 use http::Response;
@@ -119,8 +119,15 @@ impl Incoming<'_> {
         Ok(reply(CancelClaimDeletion, &Empty {}))
     }
 
+    pub(super) async fn inspect_namespace_image(&self) -> Outcome {
+        self.refuse_parameters_except("this path", &["name"])?;
+        let image = self.parameters(InspectNamespaceImage);
+        let name = images::namespaced::full_name(&image.namespace, &image.name)?;
+        let details = images::inspect(self.server, name).await?;
+        Ok(reply(InspectNamespaceImage, &details))
+    }
+
     pub(super) async fn list_namespace_images(&self) -> Outcome {
-        self.refuse_parameters_except("this path", &[])?;
         let namespace = self.parameters(ListNamespaceImages).namespace;
         let images = images::namespaced::list(self.server, &namespace).await?;
         Ok(reply(ListNamespaceImages, &ImageList { images }))
@@ -137,12 +144,19 @@ impl Incoming<'_> {
     pub(super) async fn remove_namespace_image(&self) -> Outcome {
         self.refuse_parameters_except("this path", &["name", "force"])?;
         let removal = self.parameters(RemoveNamespaceImage);
-        let name = images::namespaced::full_name(&NamespaceImageParameters {
-            namespace: removal.namespace,
-            name: removal.name,
-        })?;
+        let name = images::namespaced::full_name(&removal.namespace, &removal.name)?;
         self.remove_unless_needed(&name, removal.force).await?;
         Ok(reply(RemoveNamespaceImage, &Empty {}))
+    }
+
+    pub(super) async fn prune_namespace_images(&self) -> Outcome {
+        self.refuse_parameters_except("this path", &["name"])?;
+        let NamespacePruneParameters { namespace, name } = self.parameters(PruneNamespaceImages);
+        let only = name.map(|name| images::namespaced::full_name(&namespace, &name));
+        let only = only.transpose()?;
+        let remover = self.server.image_remover(self.credential());
+        let removed = Box::pin(remover.prune(Some(&namespace), only.as_deref())).await?;
+        Ok(reply(PruneNamespaceImages, &PrunedImages { removed }))
     }
 
     /// Serves images and volume files to other members, and receives the files of a restore.
