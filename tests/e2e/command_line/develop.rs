@@ -9,9 +9,10 @@ use std::process::{Child, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
+use crate::harness::http::HttpResponse;
 use crate::harness::{
-    Advice, Cluster, CommandOutput, Guest, Http, HttpResponse, Token, eventually, http_get,
-    program, sockets_program,
+    Advice, Cluster, CommandOutput, Guest, Http, Token, eventually, http_get, program,
+    sockets_program,
 };
 use crate::tests;
 
