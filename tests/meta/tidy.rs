@@ -178,7 +178,7 @@ fn no_test_passes_by_panicking() {
     );
 }
 
-/// `.ci/run` runs every ignored test, so a test cannot be ignored for being broken.
+/// CI runs every ignored test, so a test cannot be ignored for being broken.
 #[test]
 fn a_test_is_ignored_only_for_its_time_or_for_what_it_needs() {
     const SLOW: &str = r#"#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]"#;
