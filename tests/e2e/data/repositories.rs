@@ -190,8 +190,9 @@ fn only_what_has_changed_is_read_and_restic_restores_it() {
     );
     run(&a, &restore).ok();
     replicated.until_served(&a, &["monday"]);
+    let new_volume = a.field("pvc/notes", "/spec/volumeName");
     assert_eq!(
-        fs::read_to_string(files.join("album.txt")).unwrap(),
+        fs::read_to_string(files.with_file_name(new_volume).join("album.txt")).unwrap(),
         "monday"
     );
     run(
