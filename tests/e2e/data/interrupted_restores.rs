@@ -230,6 +230,12 @@ fn a_second_restore_is_refused_until_the_first_is_canceled() {
     let mut first = start_slow_restore(&cluster);
     let explanation = run(&cluster, "why deployment/web").stdout;
     assert_has(&explanation, "waits for a restore");
+    // A key could otherwise be replaced after the undo is saved.
+    let refusal = eventually("a client's key is refused", || {
+        let set = run(&cluster, "kv set accounts ann 1");
+        (set.code != Some(0)).then_some(set.stderr).ok_or(())
+    });
+    assert_has(&refusal, "is being restored");
 
     let refusal = run(&cluster, &format!("{RESTORE} replace")).fails();
     assert_has(&refusal, "another restore runs");
@@ -240,6 +246,7 @@ fn a_second_restore_is_refused_until_the_first_is_canceled() {
     end_slow_pod(&cluster);
     until_unchanged(&cluster, notes);
     assert_has(&run(&cluster, "snapshot cancel").fails(), "no restore runs");
+    run(&cluster, "kv set accounts ann 2").ok();
 }
 
 fn a_bucket_goes_back_whole_and_newer_objects_are_listed() {
@@ -282,10 +289,17 @@ fn a_restore_returns_when_the_restored_version_answers() {
     run(&cluster, "snapshot save a.backup").ok();
     notes.add(&cluster, "tuesday");
 
-    run(&cluster, &format!("{RESTORE} replace")).ok();
-    let ready = cluster.field("pod/notes-0", "/status/containerStatuses/0/ready");
-    assert_eq!(ready, "true");
+    let report = run(&cluster, &format!("{RESTORE} replace")).ok();
+    let ready = || cluster.field("pod/notes-0", "/status/containerStatuses/0/ready");
+    assert_eq!(ready(), "true");
     assert_eq!(cluster.read(&notes.url("")).ok().text, "monday\n");
+
+    // The undo was saved while the workload was stopped.
+    Advice::at(&report, "To undo the changes")
+        .run(&cluster)
+        .ok();
+    assert_eq!(ready(), "true");
+    assert_eq!(cluster.read(&notes.url("")).ok().text, "monday\ntuesday\n");
 }
 
 fn a_half_replaced_namespace_is_failing_until_its_restore_is_repeated() {

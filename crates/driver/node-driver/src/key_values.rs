@@ -19,6 +19,7 @@ use coracle_api::Status;
 use coracle_apiserver::ServerOptions;
 use coracle_credentials::keyring::Client;
 use coracle_engine::Published as _;
+use coracle_engine::recovery::namespace::record::Restore;
 use coracle_engine::update::Guarded;
 use coracle_key_value::{Bucket, Prepared, Rows, WriteKeys, Writer};
 use coracle_member_handle::replica::Replica;
@@ -169,10 +170,18 @@ impl Drop for Reserved<'_> {
 /// Finds the bucket of a call in a view, or denies access.
 type Find<'a> = &'a (dyn Fn(&View) -> Result<Bucket, KeyValueError> + Sync);
 
-/// Serves a call from the replicated store. A guest's call has no `client`.
+/// Who makes a call.
+#[derive(Clone, Copy)]
+enum Caller<'a> {
+    Pod,
+    /// A client of the API, or without one the host program.
+    Outside(Option<&'a Client>),
+}
+
+/// Serves a call from the replicated store.
 async fn answer(
     store: &KeyValues,
-    client: Option<&Client>,
+    caller: Caller<'_>,
     find: Find<'_>,
     call: &KeyValueCall,
     barrier: Barrier,
@@ -189,12 +198,17 @@ async fn answer(
     let writer = PendingWrite {
         options: &store.options,
         account: &account,
+        caller,
         find,
         call,
         reserved: None,
     };
+    let client = match caller {
+        Caller::Pod => None,
+        Caller::Outside(client) => client.cloned(),
+    };
     let update = Guarded {
-        client: client.cloned(),
+        client,
         update: WriteKeys(writer),
     };
     let result = store.replica.update(update).await;
@@ -235,6 +249,7 @@ async fn read(
 struct PendingWrite<'a> {
     options: &'a ServerOptions,
     account: &'a Account,
+    caller: Caller<'a>,
     find: Find<'a>,
     call: &'a KeyValueCall,
     reserved: Option<Reserved<'a>>,
@@ -245,9 +260,17 @@ impl Writer for PendingWrite<'_> {
         // The last attempt's reservation must not count against this one.
         self.reserved = None;
         let bucket = (self.find)(view)?;
-        let (prepared, reserved) = self
-            .account
-            .prepare(self.options, &bucket, view, self.call)?;
+        let (mut prepared, reserved) =
+            self.account
+                .prepare(self.options, &bucket, view, self.call)?;
+        if let (Caller::Outside(_), Prepared::Write { transaction, .. }) =
+            (self.caller, &mut prepared)
+        {
+            let admitted = Restore::admit_client(view, bucket.account().0).ok_or_else(|| {
+                KeyValueError::Other("the namespace is being restored; try again afterward".into())
+            })?;
+            transaction.preconditions.push(admitted);
+        }
         self.reserved = Some(reserved);
         Ok(prepared)
     }

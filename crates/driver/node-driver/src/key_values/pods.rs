@@ -16,9 +16,9 @@ use coracle_store::View;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::KeyValues;
 #[cfg(feature = "redis")]
 use super::server::Server;
+use super::{Caller, KeyValues};
 
 /// The minimum interval between a pod's Events about its server, because a guest may call in a
 /// loop.
@@ -111,7 +111,7 @@ impl Pods {
             }
             Ok::<_, KeyValueError>(bucket)
         };
-        super::answer(&self.store, None, &find, call, barrier).await
+        super::answer(&self.store, Caller::Pod, &find, call, barrier).await
     }
 
     /// Serves a pod's call. If the pod's server fails, `warn` is called with a message for an

@@ -13,7 +13,7 @@ use coracle_runtime::barrier::Barrier;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
 
-use super::KeyValues;
+use super::{Caller, KeyValues};
 
 /// Lists the non-empty buckets of a namespace.
 pub fn list_buckets(store: &KeyValues, namespace: &str) -> BucketList {
@@ -145,7 +145,7 @@ async fn call(
     call: KeyValueCall,
 ) -> Result<KeyValueResponse, Status> {
     let find = |_: &View| Ok(bucket.clone());
-    super::answer(store, client, &find, &call, Barrier::New)
+    super::answer(store, Caller::Outside(client), &find, &call, Barrier::New)
         .await
         .map_err(failure)
 }

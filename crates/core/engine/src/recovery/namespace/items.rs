@@ -36,6 +36,9 @@ pub struct ObjectItem {
     pub resource: GroupResource,
     /// The object with its `kind` and `apiVersion`.
     pub value: Value,
+    /// Whether a restore had stopped it, as in an undo. Its `status` then does not match its `spec`.
+    #[serde(default)]
+    pub was_held: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -74,7 +77,9 @@ impl Item {
     /// Returns a name that is unique in the namespace. Items are written in the order of these.
     pub fn name(&self) -> String {
         let (stage, name) = match self {
-            Self::Object(ObjectItem { resource, value }) => (
+            Self::Object(ObjectItem {
+                resource, value, ..
+            }) => (
                 objects::stage(resource),
                 format!("{resource}/{}", objects::name(value)),
             ),
@@ -93,6 +98,7 @@ impl ObjectItem {
         Some(Self {
             resource: resource.group_resource.clone(),
             value: object.value(Some(&resource.gvk)),
+            was_held: false,
         })
     }
 
@@ -188,7 +194,7 @@ pub fn objects_of(view: &View, namespace: &str) -> Vec<ObjectItem> {
         .filter(|object| !objects::is_derived(view, object));
     let items = [own].into_iter().chain(contents).filter_map(|object| {
         let mut item = ObjectItem::of(&registry, object)?;
-        // Another restore may have stopped it.
+        item.was_held = hold::mark_of(&item.value).is_some();
         item.value = hold::released(&item.value);
         Some(item)
     });

@@ -157,7 +157,12 @@ impl<'a> Planner<'a> {
                     self.plan.finished.push(title(&object.value));
                 }
                 Item::Object(object) => match object.served(&registry) {
-                    Some(saved) => self.add_object(name, saved),
+                    Some(saved) => {
+                        if has_served(&saved) || (object.was_held && wants_pods(&saved)) {
+                            self.served.push((name.to_owned(), saved.clone()));
+                        }
+                        self.add_object(name, saved);
+                    }
                     None => drop(self.obstacles.insert(format!(
                         "{}: install the CRD {} first",
                         title(&object.value),
@@ -209,9 +214,6 @@ impl<'a> Planner<'a> {
 
     fn add_object(&mut self, item: &str, saved: SavedObject) {
         let present = self.lasting(&saved);
-        if has_served(&saved) {
-            self.served.push((item.to_owned(), saved.clone()));
-        }
         let desired = objects::desired(&saved.resource, &saved.value);
         if let Some(action) = Action::of(&saved, &desired, present)
             && (action == Action::Create || self.overwrites(title(&saved.value)))
@@ -450,6 +452,14 @@ fn describe(bucket: &str) -> String {
     let (account, name) = bucket.split_once('/').unwrap_or_default();
     let name = name.trim_end_matches('/');
     format!("bucket {name} of serviceaccount/{account}")
+}
+
+/// Whether a saved workload is meant to keep pods running.
+fn wants_pods(saved: &SavedObject) -> bool {
+    let kind = &saved.resource.group_resource;
+    let has_replicas = saved.value["spec"]["replicas"].as_u64() > Some(0);
+    *kind == DAEMON_SETS
+        || (has_replicas && [DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS].contains(kind))
 }
 
 /// Whether a saved workload had all its pods, and at least one, ready.

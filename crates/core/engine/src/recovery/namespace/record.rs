@@ -162,6 +162,20 @@ impl Restore {
         ObjectKey::new(RESTORES, "", namespace)
     }
 
+    /// Returns the condition on which a client may change a namespace's keys, or `None` while a
+    /// restore could replace that change without having it in its undo. Pods need no such check,
+    /// because they have ended before the undo is saved.
+    pub fn admit_client(view: &View, namespace: &str) -> Option<Precondition> {
+        let is_replacing = |restore: Self| {
+            matches!(
+                restore.phase,
+                Phase::Stopping | Phase::SavingUndo | Phase::Writing | Phase::RollingBack
+            ) && restore.plan(view).spec.needs_undo
+        };
+        let is_open = !Self::find(view, namespace).is_some_and(is_replacing);
+        is_open.then(|| Precondition::unchanged(view, Self::key(namespace)))
+    }
+
     /// The condition that the record is still as in `view`.
     pub(crate) fn unchanged(&self, view: &View) -> Precondition {
         Precondition::unchanged(view, Self::key(&self.namespace))

@@ -104,7 +104,11 @@ fn object(resource: &GroupResource, name: &str, color: &str) -> ObjectItem {
     let metadata = json!({"name": name, "namespace": NAMESPACE, "uid": name, "labels": labels});
     let value = json!({"apiVersion": kind.api_version(), "kind": kind.kind, "metadata": metadata});
     let resource = resource.clone();
-    ObjectItem { resource, value }
+    ObjectItem {
+        resource,
+        value,
+        was_held: false,
+    }
 }
 
 #[test]
