@@ -1,15 +1,16 @@
-//! Deletes leftover pods: pods of a deleted node, terminating pods without a node, and terminated
-//! pods beyond a limit.
+//! Deletes leftover pods: pods of a deleted node, terminating pods that have no node or have ended
+//! on a lost one, and terminated pods beyond a limit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS};
+use coracle_api::typed::Node;
 use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::{Instant, LookupMap, Timestamp};
 use coracle_store::View;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::node::node_key;
 use crate::object::{conditions_of, patch, patch_status, set_condition, value_of};
@@ -122,6 +123,10 @@ impl Controller for PodGarbageCollector {
             .is_some()
         {
             self.missing.remove(node);
+            let pod = &entry.object;
+            if awaits_only_removal(pod) && is_lost(context.view, &ObjectKey::new(NODES, "", node)) {
+                return vec![force(key, pod.metadata().uid.clone())].into();
+            }
             return self.surplus().into();
         }
         let since = *self.missing.entry(node.clone()).or_insert(context.now.mono);
@@ -163,16 +168,30 @@ fn leftover(view: &View, pod: &Object) -> Vec<ObjectKey> {
 }
 
 /// Returns the pods of a deleted node. For an existing node it returns the node's own key, which
-/// ends its quarantine.
+/// ends its quarantine, and the pods that a lost one can no longer remove.
 fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
-    if view.object(node.key()).is_some() {
-        return vec![node.key().clone()];
+    let exists = view.object(node.key()).is_some();
+    let mut keys = Vec::from_iter(exists.then(|| node.key().clone()));
+    if !exists || is_lost(view, node.key()) {
+        let pods = view.by_attribute(&PODS, "spec.nodeName", &node.key().name);
+        let pods = pods.into_iter().flatten();
+        let left = pods.filter(|pod| !exists || awaits_only_removal(pod));
+        keys.extend(left.map(|pod| pod.key().clone()));
     }
-    let pods = view.by_attribute(&PODS, "spec.nodeName", &node.key().name);
-    pods.into_iter()
-        .flatten()
-        .map(|pod| pod.key().clone())
-        .collect()
+    keys
+}
+
+/// Whether a deleted pod has ended, and its node has yet to remove the object. A StatefulSet creates
+/// no replacement until then.
+fn awaits_only_removal(pod: &Object) -> bool {
+    pod.is_terminating()
+        && pod.metadata().deletion_grace_period_seconds != Some(0)
+        && is_terminal(pod.attribute("status.phase"))
+}
+
+fn is_lost(view: &View, node: &ObjectKey) -> bool {
+    let node = view.typed::<Value>(node);
+    node.is_some_and(|node| Node(&node).is_lost())
 }
 
 /// Deletes a pod immediately, since there is no node agent to stop it gracefully.

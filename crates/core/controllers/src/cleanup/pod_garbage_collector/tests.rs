@@ -28,6 +28,20 @@ fn a_node_that_comes_back_keeps_its_pods() {
 }
 
 #[test]
+fn a_lost_node_keeps_no_deleted_pod_that_has_ended() {
+    let fixture = "node/a Ready=True
+        pod/ended node=a phase=Failed going=true
+        pod/kept node=a phase=Failed
+        pod/stopping node=a phase=Running going=true";
+    let mut h = Harness::new(vec![Box::new(PodGarbageCollector::default())], fixture);
+    h.run_until_idle();
+    assert_eq!(h.world.names(&PODS), ["ended", "kept", "stopping"]);
+    h.apply("node/a Ready=Unknown");
+    h.run_until_idle();
+    assert_eq!(h.world.names(&PODS), ["kept", "stopping"]);
+}
+
+#[test]
 fn the_oldest_of_too_many_terminated_pods_are_deleted() {
     let mut h = Harness::new(vec![Box::new(PodGarbageCollector::keeping(2))], "node/n");
     for n in 0..4 {
